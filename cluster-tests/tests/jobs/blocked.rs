@@ -3,9 +3,34 @@
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Backend, Lab, LabNode, Program, RunningProgram, User};
+use cluster_tests::lab::{
+    Backend, Lab, LabNode, Program, RunningProgram, User, is_suspended, resume, turn_off_recovery,
+};
 use cluster_tests::support::{WAIT_TIMEOUT, cluster, location_and_state, migrate, restart_agents, wait_for};
 use machine::procfs;
+
+/// The process is no deputy while its guest starts the program.
+pub(crate) fn a_process_is_listed_as_away_during_an_exec() {
+    turn_off_recovery();
+    let lab = cluster(Backend::Namespaces, 2);
+    restart_agents(&lab, 2..=2, &[], &[("HOMING_FAIL", "guest.new program:stop")]);
+    let script = "echo up; read line; exec cat";
+    let mut running = lab.node(1).exec(&Program::new("sh").args(&["-c", script])).unwrap();
+    running.wait_for_output(WAIT_TIMEOUT, |output| output == b"up\n").unwrap();
+    migrate(&lab, running.pid(), "n2");
+    let (warden, mut input) = (lab.node(2).guest_wardens()[0], running.stdin().unwrap());
+    writeln!(input).unwrap();
+    wait_for("the guest's warden to stop", || is_suspended(warden));
+    // Only a status from after the stop can report the silence.
+    wait_for("the guest's silence in the listing", || {
+        assert_eq!(location_and_state(&lab, running.pid()).unwrap().0, "n2");
+        lab.node(1).homing(&["ps"]).unwrap().text().contains("silent for")
+    });
+    resume(warden);
+    writeln!(input, "done").unwrap();
+    drop(input);
+    assert_eq!(running.finish(WAIT_TIMEOUT).unwrap().text(), "up\ndone");
+}
 
 /// Each program blocks its home warden's event loop, and afterwards continues at the guest.
 pub(crate) fn a_family_waits_for_a_file_server_or_pipe_beyond_its_lease(backend: Backend) {

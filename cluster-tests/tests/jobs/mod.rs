@@ -210,6 +210,8 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         "a_family_waits_for_a_file_server_or_pipe_beyond_its_lease",
         blocked::a_family_waits_for_a_file_server_or_pipe_beyond_its_lease,
     );
+    let name = "a_process_is_listed_as_away_during_an_exec";
+    let tests = tests.on_namespaces(name, blocked::a_process_is_listed_as_away_during_an_exec);
     let tests = tests.on_if_installed(
         &["python3", "perl"],
         if is_full() {

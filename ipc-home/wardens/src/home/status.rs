@@ -1,5 +1,6 @@
 //! Builds the status reports and failure messages for the agent.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use ipc_home::deputy::{Deputy, RemoteAccessCount};
@@ -27,6 +28,8 @@ impl HomeWarden {
 
     pub(super) fn status(&self) -> WardenStatus {
         let home_name = &self.context.settings.node_name;
+        let pids: BTreeSet<_> =
+            self.family.pids().into_iter().chain(self.execs.members_in_flight()).collect();
         WardenStatus {
             pid: std::process::id(),
             key: self.context.key.hash(),
@@ -37,7 +40,7 @@ impl HomeWarden {
             epoch: self.handoff_state.epoch_of_stay(),
             moving: self.is_migrating(),
             recovery: self.recovery.status(),
-            processes: self.family.pids().into_iter().map(process_status).collect(),
+            processes: pids.into_iter().map(process_status).collect(),
             calls: self.family.deputy.as_ref().map_or(0, |deputy| deputy.counts.executed),
             call_bytes: self.calls.forwarded_bytes,
             effects: self.family.effectful_calls_since_move(),

@@ -61,8 +61,8 @@ impl HomeWarden {
 
     /// Starts to linger if a warm family has no process left. From then on its loss concerns no run or job.
     pub(super) fn check_vacancy(&mut self) {
-        let is_empty =
-            self.family.deputy.as_ref().is_some_and(Deputy::is_empty) && !self.execs.has_member_in_flight();
+        let is_empty = self.family.deputy.as_ref().is_some_and(Deputy::is_empty)
+            && self.execs.members_in_flight().next().is_none();
         if is_empty && self.adoptions.vacant_since.is_none() && self.is_warm() {
             self.adoptions.vacant_since = Some(Instant::now());
             self.family.record_sharers(&[]);

@@ -100,9 +100,9 @@ impl PendingExecs {
         !self.in_flight.is_empty()
     }
 
-    /// Returns whether the guest is starting the new program of a process that already belongs to the family.
-    pub(crate) fn has_member_in_flight(&self) -> bool {
-        self.in_flight.iter().any(|(_, sent)| sent.adoption.is_none())
+    /// Returns the processes whose new program the guest is starting, and which already belong to the family.
+    pub(crate) fn members_in_flight(&self) -> impl Iterator<Item = LocalPid> {
+        self.in_flight.iter().filter(|(_, sent)| sent.adoption.is_none()).map(|(frozen, _)| frozen.pid)
     }
 
     /// Returns whether this process has a new program that has not started yet.
