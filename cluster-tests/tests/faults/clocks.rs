@@ -148,6 +148,8 @@ pub(crate) fn leases_are_safe_despite_clock_drift(backend: Backend) {
         let spinner = start_spinner(&lab);
         migrate(&lab, spinner.pid(), "n2");
         let body = *lab.node(2).bodies().unwrap().first().unwrap();
+        // Until then it may need a page from home, and would not run at all during the outage.
+        wait_for("the body to compute", || usage(body).unwrap().own.user >= 5);
         let fault = FirewallRule::install(lab.node(2), "drop", Direction::Both);
         let cut_at = Instant::now();
         let (mut last_ran, mut last_sampled, mut ticks) = (Duration::ZERO, Duration::ZERO, 0);
