@@ -98,8 +98,11 @@ pub(crate) fn a_drain_accepts_a_long_pause(backend: Backend) {
     let slowly = |args: &[&str]| lab.node(1).start_homing(args).unwrap().finish(2 * WAIT_TIMEOUT).unwrap();
     let refusal = String::from_utf8(slowly(&["move", &pid, "home"]).stderr).unwrap();
     assert!(refusal.contains("changes faster than the network"), "{refusal}");
+    let events = || lab.node(1).homing(&["events"]).unwrap().text();
+    let refusals = || events().matches("changes faster").count();
+    wait_for("the refusal in the event log", || refusals() == 1);
     let drained = slowly(&["drain", "n2"]);
-    assert_eq!(drained.code, 0, "{}", lab.node(1).homing(&["events"]).unwrap().text());
+    assert!(drained.code == 0 && refusals() == 1, "{}", events());
     wait_for("the body to exit", || lab.node(2).bodies().unwrap().is_empty());
     lab.node(1).run(&["kill", "-USR1", &pid]).unwrap();
     assert_eq!(writer.finish(WAIT_TIMEOUT).unwrap().text(), "ready\nTrue");
