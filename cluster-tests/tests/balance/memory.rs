@@ -19,9 +19,8 @@ pub(crate) fn a_node_low_on_memory_migrates_a_program_away() {
     group.add_process(home.agent_pid().unwrap()).unwrap();
     // Allocating a file's pages is much cheaper than writing to them, so the programs hold only the rest.
     let ballast = (FULL_BYTES - HELD_BYTES - group.memory_bytes().unwrap()).to_string();
-    let mut filler = home.exec(&Program::new("sh").args(&["-c", FILL_SCRIPT, &ballast])).unwrap();
+    let filler = home.exec(&Program::new("sh").args(&["-c", FILL_SCRIPT, &ballast])).unwrap();
     group.add_process(filler.outer_pid()).unwrap();
-    drop(filler.stdin());
     assert_eq!(filler.finish(WAIT_TIMEOUT).unwrap().code, 0);
     let mut running: Vec<RunningProgram> = Vec::new();
     while group.memory_bytes().unwrap() < FULL_BYTES {
@@ -88,7 +87,7 @@ const LIMIT_BYTES: u64 = 3 << 30;
 /// Usage above which the node must migrate a program away. The remainder is for its agent.
 const FULL_BYTES: u64 = LIMIT_BYTES / 1000 * 972;
 
-/// What the programs hold together.
+/// Total memory of the programs.
 const HELD_BYTES: u64 = 256 << 20;
 
 /// Allocates `$0` bytes in memory once its input has ended.
