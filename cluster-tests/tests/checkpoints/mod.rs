@@ -6,6 +6,7 @@ mod hidden_state;
 mod in_job;
 mod jobs;
 mod listings;
+mod locks;
 mod mounts;
 mod prepared;
 mod programs;
@@ -56,6 +57,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             "a_reboot_hides_nothing_that_others_have_done_to_temporary_files",
             temporary::of_others,
         )
+        .on_namespaces("no_released_lock_comes_back_unreported", locks::through_reboots)
         .on_namespaces("what_a_job_restores_ends_with_it", in_job::ends_with_it)
         .on_namespaces("a_job_is_suspended_and_resumed", jobs::by_its_owner)
         .on_namespaces("resume_reports_a_job_that_cannot_be_restored", jobs::with_changed_input)

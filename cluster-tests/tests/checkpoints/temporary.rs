@@ -197,7 +197,7 @@ pub(super) fn of_others() {
     let held = shell.run(&format!(
         "sh -c '! homing resume {crowded} 2>&1 && find /tmp -maxdepth 1 -name \"*-lacks-*\" | xargs -r cat'"
     ));
-    assert!(held.contains("/tmp/whole (it is as at the suspension"), "{held}");
+    assert!(held.contains("/tmp/whole (it is as last saved"), "{held}");
     assert!(held.contains("/tmp/mine (only a part"), "{held}");
     shell.run(&format!("homing resume {changed} {alone} {crowded} {stated}"));
     assert_fails(

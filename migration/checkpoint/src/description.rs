@@ -22,8 +22,7 @@ mod origin;
 
 pub use check::InvalidDescription;
 pub(crate) use check::TIMER_ID_MAX;
-pub(crate) use origin::Boot;
-pub use origin::Origin;
+pub use origin::{Boot, Origin};
 
 /// A saved process tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::content::{self, BLOCK_BYTES, Progress};
-use crate::description::{Boot, Description, InvalidDescription, SavedPath};
+use crate::description::{Boot, Description, InvalidDescription, SavedPath, TemporaryEntry};
 
 mod expansion;
 #[cfg(test)]
@@ -56,6 +56,9 @@ pub struct CheckpointFile {
     /// The saved tree.
     pub description: Description,
     pub(crate) lacks_update: bool,
+    /// Root's list of the deleted temporary files that have come back for any job of the user. The user's journal has them too, but
+    /// a cleaner or a reboot deletes that.
+    pub recreated_list: Option<File>,
 }
 
 impl CheckpointFile {
@@ -69,7 +72,7 @@ impl CheckpointFile {
         if description.content_bytes() != content_bytes {
             return Err(FormatError::Damaged("its content has another size than its description gives"));
         }
-        Ok(CheckpointFile { file, version, bytes, description, lacks_update: false })
+        Ok(CheckpointFile { file, version, bytes, description, lacks_update: false, recreated_list: None })
     }
 
     /// Takes the temporary files from an update, unless the node is still in the checkpoint's boot. An update has a header, no
@@ -79,14 +82,14 @@ impl CheckpointFile {
     /// Fails if the update is damaged.
     pub fn apply_update(&mut self, update: &File) -> Result<(), FormatError> {
         if !self.description.origin.is_this_boot() {
-            self.description.temporary = decode_value(&Parts::read(update)?.encoded)?;
+            self.description.temporary = read_update(update)?;
         }
         Ok(())
     }
 
-    /// Opens or creates a list for [`CheckpointFile::read_existed_list`]. On a full disk, the user's journal stands in for it.
+    /// Opens or creates a list that root keeps for a job's restores. On a full disk, the user's journal stands in for it.
     #[must_use]
-    pub fn open_existed_list(path: &Path) -> Option<File> {
+    pub fn open_list(path: &Path) -> Option<File> {
         File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path).ok()
     }
 
@@ -110,7 +113,7 @@ impl CheckpointFile {
         list.write_all_at(&bytes, 0).and_then(|()| list.set_len(bytes.len() as u64))
     }
 
-    /// Makes a restore after a reboot ask first, because an update has failed.
+    /// Makes a restore after a reboot ask first, because an update has failed or a power cut has prevented it.
     pub fn note_failed_update(&mut self) {
         self.lacks_update = !self.description.origin.is_this_boot();
     }
@@ -182,6 +185,10 @@ impl Parts {
         }
         Ok(Parts { version, bytes: found, content_bytes, encoded })
     }
+}
+
+pub(crate) fn read_update(update: &File) -> Result<Vec<TemporaryEntry>, FormatError> {
+    decode_value(&Parts::read(update)?.encoded)
 }
 
 /// Returns whether a file starts like a checkpoint.

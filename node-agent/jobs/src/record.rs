@@ -17,12 +17,15 @@
 //! | `checkpoint` | the parent | the saved program |
 //! | `temporary-files` | the agent, at a shutdown | a [later state](super::temporary_files) of the checkpoint's temporary files |
 //! | `temporary-files.due` | the agent, until that is written | its next version; if this stays, or has become `.missed`, the restore asks first |
+//! | `temporary-files.changed` | the agent | the boot in which those files have changed; if it ends without an update, the restore asks first |
 //! | `temporary-files.existed` | the agent, after a reboot | the entries that it has created or found, so that they are not created twice |
 //! | `suspended` | the parent, while the checkpoint is valid | the times and usage so far |
 //! | `status` | the parent; the agent for a dead parent | the result |
 //! | `stdout.N`, `stderr.N` | the parent | [output](super::output) |
 //! | `stdout.turns`, `stderr.turns` | the parent | the [order](super::output) of the two streams |
 //! | `stdout.first`, `stderr.first` | the agent, for the [quota](super::quota) | offset of the first valid output |
+//!
+//! Beside the records, `recreated-UID` lists the deleted temporary files that have come back for a user's tasks.
 //!
 //! Space for `program` and `status` is reserved before anything is started, so that a full disk cannot lose either.
 //!

@@ -16,6 +16,9 @@ use itertools::Itertools;
 use crate::parent::suspend::helper_command;
 use crate::quota::check_checkpoint_size;
 use crate::record::TaskRecord;
+pub use watcher::ChangeWatcher;
+
+mod watcher;
 
 /// Creates the files that a reboot has deleted for the tasks in the directory of records, and keeps cleaners from deleting them.
 pub fn keep(records_dir: &Path) {
@@ -84,17 +87,21 @@ fn warn(record: &TaskRecord, failure: &str, error: &io::Error) {
 
 /// The user's journal orders this with a resumption, so it needs no lock.
 fn keep_files_of(record: &TaskRecord) -> io::Result<()> {
+    reading_helper("keep", record)?.map_or(Ok(()), |mut helper| run(&mut helper))
+}
+
+/// Returns the command of a helper that reads a task's checkpoint and its update, unless the task has been resumed.
+fn reading_helper(work: &str, record: &TaskRecord) -> io::Result<Option<Command>> {
     // A resumption removes the checkpoint before its update, so this order never finds the one without the other.
     let (launch, update) = (record.read_launch()?, record.open_update()?);
     let checkpoint = match record.open_checkpoint() {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         opened => opened?,
     };
-    run(helper_command("keep", &launch)
-        .arg("--existed")
-        .arg(record.existed_list())
-        .stdin(checkpoint)
-        .stdout(update.map_or_else(Stdio::null, Stdio::from)))
+    let mut helper = helper_command(work, &launch);
+    helper.arg("--existed").arg(record.existed_list());
+    helper.stdin(checkpoint).stdout(update.map_or_else(Stdio::null, Stdio::from));
+    Ok(Some(helper))
 }
 
 fn run(helper: &mut Command) -> io::Result<()> {

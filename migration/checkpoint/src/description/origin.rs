@@ -43,17 +43,21 @@ impl Origin {
 
 /// One boot of a node, which may be a container.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Boot {
+pub struct Boot {
     id: String,
     init_start_ticks: Option<u64>,
 }
 
 impl Boot {
-    pub(crate) fn current() -> Boot {
+    /// Returns the present boot.
+    #[must_use]
+    pub fn current() -> Boot {
         Boot { id: procfs::boot_id(), init_start_ticks: Origin::own_init_start_ticks() }
     }
 
-    pub(crate) fn is_same(&self, other: &Boot) -> bool {
+    /// Returns whether both are the same boot, as far as is known.
+    #[must_use]
+    pub fn is_same(&self, other: &Boot) -> bool {
         let inits = self.init_start_ticks.zip(other.init_start_ticks);
         self.id == other.id && inits.is_none_or(|(own, other)| own == other)
     }

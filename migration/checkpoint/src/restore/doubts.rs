@@ -39,7 +39,7 @@ pub(super) enum Obstacle {
         "the program is reading it; the same names remain, but a position from telldir(3) is now invalid"
     )]
     OtherPositions,
-    #[error("it is as at the suspension, because the shutdown could not save it again")]
+    #[error("it is as last saved, and a power cut or a failed shutdown may have lost a later change")]
     Outdated,
     #[error("it has been deleted, perhaps by a cleaner")]
     Deleted,

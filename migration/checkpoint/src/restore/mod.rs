@@ -156,7 +156,7 @@ impl<'a> Restorer<'a> {
         let tree = &checkpoint.description;
         check_machine(tree)?;
         confine::set_soft_limit((Resource::Nofile, u64::MAX)).map_err(io::Error::from)?;
-        let mut lacking = temporary::restore(tree, deleted)?;
+        let mut lacking = temporary::restore(tree, deleted, checkpoint.recreated_list.as_ref())?;
         let saved = tree
             .temporary
             .iter()

@@ -59,6 +59,9 @@ struct Journal {
     /// The deleted paths that a job has needed, and when.
     #[serde(default)]
     needed_unix_ms: BTreeMap<SavedPath, u64>,
+    /// Root's copy of those.
+    #[serde(skip)]
+    recreated_list: Option<fs::File>,
 }
 
 /// The first try to restore a program from an earlier boot. It has used no other entries than these before then.
@@ -109,11 +112,18 @@ pub enum DeletedFiles {
 pub(super) type Lacking = Vec<(SavedPath, Obstacle)>;
 
 /// Creates what it can, and returns the rest.
-pub(super) fn restore(tree: &Description, deleted: DeletedFiles) -> Result<Lacking, RestoreError> {
+pub(super) fn restore(
+    tree: &Description,
+    deleted: DeletedFiles,
+    recreated_list: Option<&fs::File>,
+) -> Result<Lacking, RestoreError> {
     if tree.origin.is_this_boot() && tree.temporary.is_empty() && tree.foreign_temporary.is_empty() {
         return Ok(Vec::new());
     }
-    with_journal(|journal| journal.restore_tree(tree, deleted))?
+    with_journal(|journal| {
+        journal.recreated_list = recreated_list.map(fs::File::try_clone).transpose()?;
+        journal.restore_tree(tree, deleted)
+    })?
 }
 
 /// Creates the entries of a job from an earlier boot as far as it can. Returns those that have existed in this boot, and the

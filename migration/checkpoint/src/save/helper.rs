@@ -23,7 +23,7 @@ use nix::sys::signal::{SigSet, Signal};
 use rustix::thread::CapabilitySet;
 
 use super::inspect::{Inspection, inspect};
-use super::temporary::{Candidates, update};
+use super::temporary::{Candidates, compare, update};
 use super::tree::{self, FrozenTree};
 use super::{Order, Proceed, Report, SaveError, Summary, channels, disks};
 use crate::caller::Mounts;
@@ -32,6 +32,8 @@ use crate::description::Object;
 use crate::file::{self, CONTENT_OFFSET, CheckpointFile};
 use crate::link::Link;
 use crate::restore::{create_temporary_files, keep_from_cleaners, may_be_cleaned};
+
+pub use compare::Comparison;
 
 /// Where the processes of a tree are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,6 +137,24 @@ pub fn keep_temporary_files(
         keep_from_cleaners(tree);
     }
     create_temporary_files(&checkpoint, existed)
+}
+
+/// Becomes `user`, and compares the temporary files of their suspended job with its checkpoint, or with `update` unless that is empty.
+///
+/// # Errors
+/// Fails if the checkpoint or the update is damaged.
+pub fn compare_temporary_files(
+    checkpoint: File,
+    update: &File,
+    existed: Option<&File>,
+    user: &Credentials,
+) -> io::Result<Comparison> {
+    let mut tree = read_as_user(checkpoint, update, existed, user)?.description;
+    // After a shutdown that was called off, the next boot uses its update.
+    if tree.origin.is_this_boot() && update.metadata()?.len() > 0 {
+        tree.temporary = file::read_update(update).map_err(io::Error::other)?;
+    }
+    Ok(compare::compare(&tree))
 }
 
 fn read_as_user(

@@ -25,6 +25,7 @@ use files::{
 use foreign::NamedPaths;
 use mentions::{Mention, Mentions, Source};
 
+pub(super) mod compare;
 mod evidence;
 mod files;
 mod foreign;

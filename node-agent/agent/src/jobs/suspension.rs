@@ -17,7 +17,7 @@ use protocol::view::EventLevel;
 use tokio::time::timeout;
 
 use super::requests::JobResult;
-use super::{Jobs, intake};
+use super::{Jobs, LocalTask, intake};
 use crate::log::{EventSubject, LogEntry};
 
 impl Jobs {
@@ -62,7 +62,18 @@ impl Jobs {
     /// Starts no further task, and suspends the running ones.
     pub(crate) fn begin_shutdown(&mut self) {
         self.shutdown_unix_ms = Some(unix_ms());
+        self.change_watcher.stop();
         self.reconcile_own_tasks();
+    }
+
+    /// Starts looking for changes to the temporary files of suspended tasks.
+    pub(super) fn compare_temporary_files(&self) {
+        let records = self.local_tasks.iter().filter_map(|(id, local)| self.record_of(*id, local));
+        self.change_watcher.start_round(records.collect());
+    }
+
+    fn record_of(&self, id: TaskId, local: &LocalTask) -> Option<TaskRecord> {
+        Some(TaskRecord::for_attempt(&self.records_dir, id, local.last_reconciled?.0))
     }
 
     /// Starts saving the temporary files of the tasks that were suspended earlier, as they are now.
@@ -80,9 +91,7 @@ impl Jobs {
         let wanted = self.local_tasks.iter().filter(|(id, local)| {
             local.suspend_cause.is_some() && state.queue.obstacle_to_suspension(**id).is_none()
         });
-        let records = wanted.filter_map(|(id, local)| {
-            Some(TaskRecord::for_attempt(&self.records_dir, *id, local.last_reconciled?.0))
-        });
+        let records = wanted.filter_map(|(id, local)| self.record_of(*id, local));
         let is_suspending = |record: &TaskRecord| {
             matches!(record.inspect(), Ok(RecordState::ParentAlive(started)) if started.as_ref().is_none_or(|one| one.can_be_suspended))
                 && record.suspend_refusal().is_none()

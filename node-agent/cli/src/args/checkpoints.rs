@@ -50,6 +50,8 @@ pub enum HelperTask {
     Update(SuspendedTask),
     /// Create and keep the temporary files of the checkpoint on standard input, whose update is standard output
     Keep(SuspendedTask),
+    /// Like `keep`, but only report on standard error whether those files are still as they were saved
+    Compare(SuspendedTask),
 }
 
 /// The suspended task that a helper works for.

@@ -47,14 +47,18 @@ fn carry_out(common: &CommonArgs, task: HelperTask) -> io::Result<()> {
         }
         HelperTask::Update(task) => work_for_suspended(task, helper::write_update),
         HelperTask::Keep(task) => work_for_suspended(task, helper::keep_temporary_files),
+        HelperTask::Compare(task) => {
+            let comparison = work_for_suspended(task, helper::compare_temporary_files)?;
+            Ok(serde_json::to_writer(io::stderr(), &comparison)?)
+        }
     }
 }
 
-fn work_for_suspended(
+fn work_for_suspended<T>(
     SuspendedTask { existed, user: HelperUser { uid, gid, groups } }: SuspendedTask,
-    work: fn(File, &File, Option<&File>, &Credentials) -> io::Result<()>,
-) -> io::Result<()> {
-    let list = CheckpointFile::open_existed_list(&existed);
+    work: fn(File, &File, Option<&File>, &Credentials) -> io::Result<T>,
+) -> io::Result<T> {
+    let list = CheckpointFile::open_list(&existed);
     work(file(io::stdin())?, &file(io::stdout())?, list.as_ref(), &Credentials { uid, gid, groups })
 }
 

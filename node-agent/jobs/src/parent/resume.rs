@@ -160,13 +160,15 @@ impl Resumption<'_> {
             out_end.as_raw_fd(),
             err_end.as_raw_fd(),
         ];
-        let existed = CheckpointFile::open_existed_list(&self.record.existed_list());
-        kept.extend(update.iter().chain(&existed).map(File::as_raw_fd));
+        let [existed, recreated] = [self.record.existed_list(), self.record.recreated_list(owner.uid)]
+            .map(|path| CheckpointFile::open_list(&path));
+        kept.extend(update.iter().chain(&existed).chain(&recreated).map(File::as_raw_fd));
         let saved = SavedFiles {
             checkpoint,
             update,
             existed,
-            has_failed_update: self.record.has_unfinished_update(),
+            recreated,
+            has_failed_update: self.record.has_unfinished_update() || self.record.has_lost_a_change(),
         };
         let (restorer, _) = self.fork(kept, move |parent| {
             let restored =
@@ -219,6 +221,7 @@ struct SavedFiles {
     checkpoint: File,
     update: Option<File>,
     existed: Option<File>,
+    recreated: Option<File>,
     has_failed_update: bool,
 }
 
@@ -227,6 +230,7 @@ impl SavedFiles {
         let mut checkpoint = CheckpointFile::open(self.checkpoint)?;
         self.update.iter().try_for_each(|update| checkpoint.apply_update(update))?;
         self.existed.iter().for_each(|list| checkpoint.read_existed_list(list));
+        checkpoint.recreated_list = self.recreated;
         if self.has_failed_update {
             checkpoint.note_failed_update();
         }

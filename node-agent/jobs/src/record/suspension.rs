@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::PathBuf;
 
+use checkpoint::description::Boot;
 use cluster::queue::{AttemptEnd, SuspendCause};
 use machine::clock::unix_ms;
 use serde::{Deserialize, Serialize};
@@ -32,6 +33,14 @@ pub struct SuspendedAttempt {
     pub dropped_bytes: u64,
     /// Its usage, from its start to the suspension.
     pub usage: HomeUsage,
+}
+
+/// A change of a suspended attempt's temporary files. This is stored data.
+#[derive(Debug, Serialize, Deserialize)]
+struct Change {
+    /// The [number](SuspendedAttempt::number) of the suspension, which may have ended while its files were compared.
+    suspension: u32,
+    boot: Boot,
 }
 
 impl SuspendedAttempt {
@@ -97,6 +106,39 @@ impl TaskRecord {
         self.dir.join(EXISTED_FILE)
     }
 
+    /// Returns the path of the list of deleted temporary files that have come back for any task of a user.
+    pub(crate) fn recreated_list(&self, uid: u32) -> PathBuf {
+        self.dir.with_file_name(format!("recreated-{uid}"))
+    }
+
+    /// Records, durably, that the temporary files of that suspension are no longer as they were saved.
+    pub(crate) fn note_change(&self, suspension: u32) -> io::Result<()> {
+        // A change from an earlier boot is lost for good.
+        if self.noted_change().is_some() {
+            return Ok(());
+        }
+        let noted = self.write_json(CHANGE_FILE, &Change { suspension, boot: Boot::current() });
+        noted.and_then(|()| self.sync_file(CHANGE_FILE)).or_else(|_| {
+            self.note_missed_update()?;
+            self.sync_file(CHECKPOINT_FILE)
+        })
+    }
+
+    /// Returns whether a boot has ended between a change of the temporary files and their next update.
+    pub(crate) fn has_lost_a_change(&self) -> bool {
+        self.noted_change().is_some_and(|boot| !boot.is_same(&Boot::current()))
+    }
+
+    /// Returns the boot of the first change in the present suspension that no update has saved.
+    fn noted_change(&self) -> Option<Boot> {
+        let Change { suspension, boot } = self.read_json(CHANGE_FILE).ok()??;
+        (self.suspended().ok()??.number == suspension).then_some(boot)
+    }
+
+    fn note_missed_update(&self) -> io::Result<()> {
+        fs::set_permissions(self.dir.join(CHECKPOINT_FILE), Permissions::from_mode(MISSED_UPDATE_MODE))
+    }
+
     /// Records that an update is due, which needs no free space.
     pub(crate) fn begin_update(&self) -> io::Result<()> {
         let new = self.dir.join(NEW_UPDATE_FILE);
@@ -104,7 +146,7 @@ impl TaskRecord {
         // What an unfinished one has missed is gone by now.
         let (was_unfinished, created) = (new.exists(), create());
         if was_unfinished || created.is_err() {
-            fs::set_permissions(self.dir.join(CHECKPOINT_FILE), Permissions::from_mode(MISSED_UPDATE_MODE))?;
+            self.note_missed_update()?;
         }
         created.map(drop)
     }
@@ -125,6 +167,9 @@ impl TaskRecord {
         let mut file = File::options().read(true).write(true).open(&new)?;
         let copied = self.open_update()?.map_or(Ok(0), |mut last| io::copy(&mut last, &mut file));
         copied.and_then(|_| change(&file)).or_else(|error| file.set_len(0).and(Err(error)))?;
+        if !self.has_lost_a_change() {
+            self.remove_if_exists(CHANGE_FILE)?;
+        }
         if file.metadata()?.len() == 0 {
             return fs::remove_file(new);
         }
@@ -175,7 +220,7 @@ impl TaskRecord {
     }
 
     fn remove_checkpoint_files(&self) -> io::Result<()> {
-        [CHECKPOINT_FILE, UPDATE_FILE, NEW_UPDATE_FILE, EXISTED_FILE]
+        [CHECKPOINT_FILE, UPDATE_FILE, NEW_UPDATE_FILE, EXISTED_FILE, CHANGE_FILE]
             .into_iter()
             .try_for_each(|name| self.remove_if_exists(name))
     }
@@ -194,6 +239,7 @@ const CHECKPOINT_FILE: &str = "checkpoint";
 const UPDATE_FILE: &str = "temporary-files";
 const NEW_UPDATE_FILE: &str = "temporary-files.due";
 const EXISTED_FILE: &str = "temporary-files.existed";
+const CHANGE_FILE: &str = "temporary-files.changed";
 const SUSPENDED_FILE: &str = "suspended";
 
 /// The mode of a checkpoint that has missed an update. Unlike another file, this mark needs no free inode.

@@ -3,12 +3,14 @@
 //! A lock that another program has released must not come back, and a file that a cleaner has deleted must not be lost. Nothing
 //! shows which has happened. So cleaners are kept away, and after a day the user decides.
 
-use std::collections::{HashMap, HashSet};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs;
 use std::io::{self, Read};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 
+use machine::units::to_usize;
 use rustix::fs::OFlags;
 
 use super::item::find;
@@ -109,6 +111,31 @@ fn copy_deleted_to(parent: &Path, tree: &Description, lacking: &Lacking) -> io::
     Ok(copies.keep())
 }
 
+/// Gives both the times and a list of them the later time of each path. The list keeps the latest paths, durably.
+fn merge_with_list(times: &mut BTreeMap<SavedPath, u64>, list: &fs::File) -> io::Result<()> {
+    // The journal's lock does not suffice, because a cleaner may have replaced the journal.
+    list.lock()?;
+    let mut merge = || {
+        let mut bytes = vec![0; to_usize(list.metadata()?.len())];
+        list.read_exact_at(&mut bytes, 0)?;
+        let listed: Vec<(SavedPath, u64)> = rmp_serde::from_slice(&bytes).unwrap_or_default();
+        for (path, unix_ms) in &listed {
+            times.entry(path.clone()).and_modify(|time| *time = (*time).max(*unix_ms)).or_insert(*unix_ms);
+        }
+        let mut latest: Vec<(SavedPath, u64)> = times.clone().into_iter().collect();
+        latest.sort_by_key(|(_, unix_ms)| Reverse(*unix_ms));
+        latest.truncate(LISTED_PATHS_MAX);
+        if latest == listed {
+            return Ok(());
+        }
+        let bytes = rmp_serde::to_vec(&latest).map_err(io::Error::other)?;
+        list.write_all_at(&bytes, 0)?;
+        list.set_len(bytes.len() as u64)?;
+        list.sync_all()
+    };
+    merge().and(list.unlock())
+}
+
 impl Journal {
     /// Returns the tree's deleted files and directories that it or another job has needed, and that therefore come back. They may
     /// have been changed first or only been renamed, or hold a released lock.
@@ -118,6 +145,10 @@ impl Journal {
             let needed: Vec<SavedPath> =
                 needed.filter(|path| path.as_path().parent().is_some_and(Path::exists)).collect();
             self.needed_unix_ms.extend(needed.into_iter().map(|path| (path, machine::clock::unix_ms())));
+        }
+        if let Some(list) = &self.recreated_list {
+            // On a full disk the journal must do.
+            let _ = merge_with_list(&mut self.needed_unix_ms, list);
         }
         let since = self.needed_unix_ms.iter().filter(|(_, unix_ms)| **unix_ms >= tree.origin.unix_ms);
         // Another job's open file brings nothing else back.
@@ -182,6 +213,9 @@ impl TemporaryEntry {
         (needed, others)
     }
 }
+
+/// Maximum number of paths in root's list for one user.
+const LISTED_PATHS_MAX: usize = 1000;
 
 /// The age below which the cleaners of `/tmp` usually delete nothing: a day.
 const CLEANER_AGE_MS_MIN: u64 = 24 * 3_600_000;
