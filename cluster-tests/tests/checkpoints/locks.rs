@@ -12,11 +12,12 @@ pub(super) fn through_reboots() {
     let shell = Shell::on_disk(&lab, "locks");
     shell
         .run("sh -ec 'cd /tmp; mkdir shared; touch shared/log shared/lock before.lock after.lock kept.lock'");
-    let [opener, sharer, before, after, kept] = [
+    let [opener, sharer, before, after, state, kept] = [
         ("opener", "exec 3</tmp/shared/log; PAUSE; ls /tmp/shared"),
         ("sharer", ": </tmp/shared/lock; PAUSE; ls /tmp/shared"),
         ("before", ": </tmp/before.lock; PAUSE; ls /tmp/before.lock || echo released"),
         ("after", ": </tmp/after.lock; PAUSE; ls /tmp/after.lock"),
+        ("state", "echo old >/tmp/state; PAUSE; cat /tmp/state"),
         ("kept", ": </tmp/kept.lock; PAUSE; ls /tmp/kept.lock"),
     ]
     .map(|(name, script)| {
@@ -33,35 +34,45 @@ pub(super) fn through_reboots() {
     });
     run_as(User::Colleague, &shell, &format!("homing suspend {theirs}; rm /tmp/theirs"));
 
-    // The directory comes back for one job, with its lock. An orderly shutdown saves the other change, which therefore holds no job.
+    // The directory comes back for one job, with its lock. The other lock stays released.
     shell.run("rm -r /tmp/shared /tmp/before.lock");
     assert_fails(&shell, &format!("homing resume {opener}"), 6, "/tmp/shared (it was deleted or renamed");
-    wait_until(&lab, "the first change to be noted", || has_file(&lab, &before, ".changed"));
     shut_down(&lab);
     reboot(&mut lab);
 
-    // Without root's list an update waits for its user's journal, which delays no other user's update.
+    // A user's locked journal stalls their resumption and their updates, but not another user's.
     let shell = Shell::on_disk(&lab, "locks");
     lab.node(1).run(&["rm", &record_file(&kept, ".existed")]).unwrap();
-    run_as(User::Colleague, &shell, "echo >/tmp/theirs");
-    let holder = shell.start(
-        "sh -c 'exec 3<$(ls /dev/shm/.homing-restored-$(id -u)-*); flock 3; echo $$ >holder.pid; exec cat'",
+    shell.write(
+        "holder",
+        "exec flock -F /dev/shm/.homing-restored-$(id -u)-* sh -c 'echo $$ >holder.pid; exec cat'",
     );
+    let holder = shell.start("sh holder");
     shell.pid("holder");
-    let update = record_file(&theirs, "");
-    let read_update = || lab.node(1).read_file(&update).unwrap();
-    let earlier = read_update();
+    let _resuming = shell.start(&format!("homing resume {opener}"));
+    wait_until(&lab, "the restore to wait", || shell.run("cat /proc/locks").contains("->"));
+    let earlier = update_inode(&lab, &theirs);
     std::thread::scope(|scope| {
         scope.spawn(|| shut_down(&lab));
-        wait_until(&lab, "the other user's update", || read_update() != earlier);
+        wait_until(&lab, "the other user's update", || update_inode(&lab, &theirs) != earlier);
         assert!(has_file(&lab, &kept, ".due") && !has_file(&lab, &theirs, ".due"));
         holder.finish(wait_timeout()).unwrap();
     });
     reboot(&mut lab);
 
-    // This lock is released before a power cut. An orderly reboot follows, which must not hide that.
-    Shell::on_disk(&lab, "locks").run("rm /tmp/after.lock");
-    wait_until(&lab, "the second change to be noted", || has_file(&lab, &after, ".changed"));
+    // Before a power cut, one change is saved, and another is only noted because root has blocked its new file. The first keeps
+    // the file's size and time. An orderly reboot follows, which must hide neither.
+    lab.node(1).run(&["mkdir", &record_file(&after, ".refresh")]).unwrap();
+    let earlier = update_inode(&lab, &state);
+    let change =
+        "rm /tmp/after.lock; touch -r /tmp/state time; echo new >/tmp/state; touch -r time /tmp/state";
+    Shell::on_disk(&lab, "locks").run(&format!("sh -ec '{change}'"));
+    wait_until(&lab, "both changes", || {
+        has_file(&lab, &after, ".changed")
+            && update_inode(&lab, &state) != earlier
+            && !has_file(&lab, &state, ".changed")
+    });
+    lab.node(1).run(&["rmdir", &record_file(&after, ".refresh")]).unwrap();
     reboot(&mut lab);
     shut_down(&lab);
     reboot(&mut lab);
@@ -70,10 +81,14 @@ pub(super) fn through_reboots() {
     shell.stop();
     assert_fails(&shell, &format!("homing resume {sharer}"), 6, "/tmp/shared (it was deleted or renamed");
     assert_fails(&shell, &format!("homing resume {after}"), 6, "/tmp/after.lock (it is as last saved");
-    shell.run(&format!("homing resume {sharer} {before} {after} {kept}"));
-    for (id, output) in
-        [(sharer, "lock\nlog"), (before, "released"), (after, "/tmp/after.lock"), (kept, "/tmp/kept.lock")]
-    {
+    shell.run(&format!("homing resume {sharer} {before} {after} {state} {kept}"));
+    for (id, output) in [
+        (sharer, "lock\nlog"),
+        (before, "released"),
+        (after, "/tmp/after.lock"),
+        (state, "new"),
+        (kept, "/tmp/kept.lock"),
+    ] {
         assert_eq!((shell.wait(&id), shell.run(&format!("homing logs {id}"))), (0, output.into()));
     }
 }
@@ -84,4 +99,8 @@ fn record_file(id: &str, suffix: &str) -> String {
 
 fn has_file(lab: &Lab, id: &str, suffix: &str) -> bool {
     lab.node(1).run(&["test", "-e", &record_file(id, suffix)]).is_ok()
+}
+
+fn update_inode(lab: &Lab, id: &str) -> Option<String> {
+    lab.node(1).run(&["stat", "-c", "%i", &record_file(id, "")]).ok().map(|output| output.text())
 }

@@ -87,7 +87,7 @@ impl CheckpointFile {
         Ok(())
     }
 
-    /// Opens or creates a list that root keeps for a job's restores. On a full disk, the user's journal stands in for it.
+    /// Opens or creates a list that root keeps for a job's restores. Without it, the user's journal must do.
     #[must_use]
     pub fn open_list(path: &Path) -> Option<File> {
         File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path).ok()

@@ -15,8 +15,9 @@
 //! | `suspend` | the agent | a request to suspend the program, with its cause |
 //! | `not-suspended` | the parent | why it has refused that request |
 //! | `checkpoint` | the parent | the saved program |
-//! | `temporary-files` | the agent, at a shutdown | a [later state](super::temporary_files) of the checkpoint's temporary files |
+//! | `temporary-files` | the agent, after a change and at a shutdown | a [later state](super::temporary_files) of the checkpoint's temporary files |
 //! | `temporary-files.due` | the agent, until that is written | its next version; if this stays, or has become `.missed`, the restore asks first |
+//! | `temporary-files.refresh` | the agent, after a change | its next version |
 //! | `temporary-files.changed` | the agent | the boot in which those files have changed; if it ends without an update, the restore asks first |
 //! | `temporary-files.existed` | the agent, after a reboot | the entries that it has created or found, so that they are not created twice |
 //! | `suspended` | the parent, while the checkpoint is valid | the times and usage so far |

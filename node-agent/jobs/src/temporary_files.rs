@@ -112,19 +112,21 @@ fn run(helper: &mut Command) -> io::Result<()> {
 
 fn update(record: &TaskRecord) -> io::Result<()> {
     let Some(lock) = record.lock()? else { return Ok(()) };
+    record.finish_update(&lock, |output| write_update(record, output))
+}
+
+fn write_update(record: &TaskRecord, output: &File) -> io::Result<()> {
     let (launch, checkpoint) = (record.read_launch()?, record.open_checkpoint()?);
     let checkpoint_bytes = checkpoint.metadata()?.len();
-    record.finish_update(&lock, |output: &File| {
-        run(helper_command("update", &launch)
-            .arg("--existed")
-            .arg(record.existed_list())
-            .stdin(checkpoint)
-            .stdout(output.try_clone()?))?;
-        match output.metadata()?.len() {
-            0 => Ok(()),
-            bytes => check_checkpoint_size(record, launch.owner.uid, checkpoint_bytes + bytes),
-        }
-    })
+    run(helper_command("update", &launch)
+        .arg("--existed")
+        .arg(record.existed_list())
+        .stdin(checkpoint)
+        .stdout(output.try_clone()?))?;
+    match output.metadata()?.len() {
+        0 => Ok(()),
+        bytes => check_checkpoint_size(record, launch.owner.uid, checkpoint_bytes + bytes),
+    }
 }
 
 const UPDATE_FAILURE: &str = "cannot save its temporary files again";

@@ -168,12 +168,18 @@ fn with_journal<T>(change: impl FnOnce(&mut Journal) -> T) -> io::Result<T> {
     let result = change(&mut journal);
     if let (Some(file), Ok(updated)) = (file, rmp_serde::to_vec(&journal))
         && updated != bytes
-        // A partial write would lose the earlier records too.
-        && fallocate(&file, FallocateFlags::KEEP_SIZE, 0, updated.len() as u64) != Err(rustix::io::Errno::NOSPC)
     {
-        let _ = file.write_all_at(&updated, 0).and_then(|()| file.set_len(updated.len() as u64));
+        let _ = overwrite(&file, &updated);
     }
     Ok(result)
+}
+
+/// Replaces a file's content, unless there is no space for it. A partial write would lose the earlier records too.
+fn overwrite(file: &fs::File, bytes: &[u8]) -> io::Result<()> {
+    match fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes.len() as u64) {
+        Err(error @ rustix::io::Errno::NOSPC) => Err(error.into()),
+        _ => file.write_all_at(bytes, 0).and_then(|()| file.set_len(bytes.len() as u64)),
+    }
 }
 
 pub(crate) fn earlier_restores(root: &PathFd, origin: &Origin) -> EarlierRestores {
@@ -226,7 +232,7 @@ impl Journal {
         self.add_existed(tree);
         match deleted {
             DeletedFiles::Named => _ = self.present.remove(&origin.key()),
-            DeletedFiles::Needed => lacking.extend(self.note_needed(tree)),
+            DeletedFiles::Needed => lacking.extend(self.note_needed(tree)?),
         }
         if is_this_boot {
             let recreated = self.restore_in_same_boot(&tree.temporary, origin, |entry| {
@@ -555,7 +561,7 @@ impl TemporaryEntry {
     }
 
     /// Only root can create the directory of a nested entry, as in `/tmp/user/1000`.
-    fn has_directory(&self) -> bool {
+    pub(crate) fn has_directory(&self) -> bool {
         self.path.as_path().parent().is_some_and(Path::is_dir)
     }
 

@@ -284,7 +284,7 @@ impl Jobs {
             }
         }
         self.recheck_task_records(unchanged);
-        if self.uptime_s.is_multiple_of(ChangeWatcher::INTERVAL_S) {
+        if self.uptime_s % ChangeWatcher::INTERVAL_S == 1 {
             self.compare_temporary_files();
         }
         self.reconcile(context);

@@ -18,6 +18,7 @@ pub(crate) struct Evacuation {
     last_progress_at: Instant,
     families: usize,
     is_done_with_guests: bool,
+    is_done_with_tasks: bool,
     /// When the records of the tasks were last read, if some were still being saved then.
     suspending_at: Option<Instant>,
     /// The thread that updates the temporary files of suspended tasks, once no task is left that could change them.
@@ -40,6 +41,7 @@ impl Evacuation {
             last_progress_at: now,
             families: 0,
             is_done_with_guests: false,
+            is_done_with_tasks: false,
             suspending_at: None,
             update: None,
         }
@@ -48,10 +50,13 @@ impl Evacuation {
     /// Returns whether the agent should exit, because all is done or the time is over.
     pub(crate) fn has_ended(&mut self, programs: &ProcessRegistry, jobs: &Jobs, log: &mut EventLog) -> bool {
         self.is_done_with_guests = self.is_done_with_guests || self.have_guests_left(programs, log);
-        if self.update.is_none() && self.are_tasks_saved(jobs, log) {
+        self.is_done_with_tasks = self.is_done_with_tasks || self.are_tasks_saved(jobs, log);
+        if self.update.is_none() && (self.is_done_with_tasks || self.started_at.elapsed() >= UPDATE_DELAY_MAX)
+        {
             self.update = Some(jobs.update_temporary_files());
         }
-        let Some(update) = self.update.as_ref().filter(|_| self.is_done_with_guests) else { return false };
+        let is_done = self.is_done_with_guests && self.is_done_with_tasks;
+        let Some(update) = self.update.as_ref().filter(|_| is_done) else { return false };
         let is_late = !update.is_finished() && self.started_at.elapsed() >= EVACUATION_TIMEOUT;
         let text = "no time is left to save the temporary files of all suspended tasks again";
         log.record_notices(is_late.then(|| (EventLevel::Warning, text.to_owned())));
@@ -97,6 +102,9 @@ impl Evacuation {
 
 /// How long a shutdown waits while no family is migrating.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// How long the updates wait for other tasks. Those are frozen by then, and a user who stalls one must not use up the time of all.
+const UPDATE_DELAY_MAX: Duration = Duration::from_secs(5);
 
 const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 

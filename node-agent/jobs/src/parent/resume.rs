@@ -60,8 +60,9 @@ impl RestoreFailure {
         let shorten = |reason: String| reason.chars().take(REASON_CHARS_MAX).collect::<String>();
         let RestoreError::GuessedFiles { receipt, .. } = error else { return shorten(error_chain(error)) };
         // The queue may cut off the end.
-        let reason =
-            format!("put back what is missing, or resume again in this boot to continue as it is: {error}");
+        let reason = format!(
+            "put these files right, or resume again in this boot to continue with them as they are: {error}"
+        );
         format!("{receipt}{RECEIPT_END}{}", shorten(reason))
     }
 

@@ -3,7 +3,7 @@
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use checkpoint::description::Boot;
 use cluster::queue::{AttemptEnd, SuspendCause};
@@ -80,6 +80,8 @@ impl TaskRecord {
     /// Creates an empty checkpoint that counts towards the share of user `uid`, and reserves the space for the rest.
     pub(crate) fn create_checkpoint(&self, uid: u32) -> io::Result<File> {
         self.remove_checkpoint_files()?;
+        // A resumption can then open it on a full disk.
+        File::options().append(true).create(true).mode(0o600).open(self.recreated_list(uid))?;
         for name in [SUSPENDED_FILE, STARTED_PROCESS_FILE] {
             self.write_temporary(name, &())?;
         }
@@ -129,6 +131,11 @@ impl TaskRecord {
         self.noted_change().is_some_and(|boot| !boot.is_same(&Boot::current()))
     }
 
+    /// Returns whether a change in this boot waits for the next update.
+    pub(crate) fn has_new_change(&self) -> bool {
+        self.noted_change().is_some_and(|boot| boot.is_same(&Boot::current()))
+    }
+
     /// Returns the boot of the first change in the present suspension that no update has saved.
     fn noted_change(&self) -> Option<Boot> {
         let Change { suspension, boot } = self.read_json(CHANGE_FILE).ok()??;
@@ -141,6 +148,8 @@ impl TaskRecord {
 
     /// Records that an update is due, which needs no free space.
     pub(crate) fn begin_update(&self) -> io::Result<()> {
+        // A refresh that is under way must not replace this update.
+        let _ = self.remove_if_exists(REFRESH_FILE);
         let new = self.dir.join(NEW_UPDATE_FILE);
         let create = || File::options().write(true).create(true).truncate(true).mode(0o600).open(&new);
         // What an unfinished one has missed is gone by now.
@@ -164,18 +173,42 @@ impl TaskRecord {
         change: impl FnOnce(&File) -> io::Result<()>,
     ) -> io::Result<()> {
         let new = self.dir.join(NEW_UPDATE_FILE);
-        let mut file = File::options().read(true).write(true).open(&new)?;
+        self.replace_update(File::options().read(true).write(true).open(&new)?, &new, change)
+    }
+
+    /// Like [`TaskRecord::finish_update`], but without the lock, which a resumption may need. The end of that suspension and a
+    /// shutdown both remove the new file, so that it replaces nothing.
+    pub(crate) fn refresh_update(
+        &self,
+        suspension: u32,
+        change: impl FnOnce(&File) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let new = self.dir.join(REFRESH_FILE);
+        self.remove_if_exists(REFRESH_FILE)?;
+        let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&new)?;
+        let replaced = match self.suspended()? {
+            Some(suspended) if suspended.number == suspension => self.replace_update(file, &new, change),
+            _ => Err(io::ErrorKind::NotFound.into()),
+        };
+        replaced.and(self.remove_if_exists(REFRESH_FILE))
+    }
+
+    fn replace_update(
+        &self,
+        mut file: File,
+        new: &Path,
+        change: impl FnOnce(&File) -> io::Result<()>,
+    ) -> io::Result<()> {
         let copied = self.open_update()?.map_or(Ok(0), |mut last| io::copy(&mut last, &mut file));
         copied.and_then(|_| change(&file)).or_else(|error| file.set_len(0).and(Err(error)))?;
-        if !self.has_lost_a_change() {
-            self.remove_if_exists(CHANGE_FILE)?;
-        }
         if file.metadata()?.len() == 0 {
-            return fs::remove_file(new);
+            fs::remove_file(new)?;
+        } else {
+            file.sync_all()?;
+            fs::rename(new, self.dir.join(UPDATE_FILE))?;
+            self.sync_file(UPDATE_FILE)?;
         }
-        file.sync_all()?;
-        fs::rename(new, self.dir.join(UPDATE_FILE))?;
-        self.sync_file(UPDATE_FILE)
+        if self.has_lost_a_change() { Ok(()) } else { self.remove_if_exists(CHANGE_FILE) }
     }
 
     /// Returns the user of the checkpoint and the space that it takes, if there is one.
@@ -220,7 +253,7 @@ impl TaskRecord {
     }
 
     fn remove_checkpoint_files(&self) -> io::Result<()> {
-        [CHECKPOINT_FILE, UPDATE_FILE, NEW_UPDATE_FILE, EXISTED_FILE, CHANGE_FILE]
+        [CHECKPOINT_FILE, REFRESH_FILE, UPDATE_FILE, NEW_UPDATE_FILE, EXISTED_FILE, CHANGE_FILE]
             .into_iter()
             .try_for_each(|name| self.remove_if_exists(name))
     }
@@ -239,6 +272,7 @@ const CHECKPOINT_FILE: &str = "checkpoint";
 const UPDATE_FILE: &str = "temporary-files";
 const NEW_UPDATE_FILE: &str = "temporary-files.due";
 const EXISTED_FILE: &str = "temporary-files.existed";
+const REFRESH_FILE: &str = "temporary-files.refresh";
 const CHANGE_FILE: &str = "temporary-files.changed";
 const SUSPENDED_FILE: &str = "suspended";
 
@@ -250,11 +284,47 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_refresh_replaces_nothing_after_a_resumption_or_a_shutdown() {
+        let interruptions: [fn(&TaskRecord); 3] =
+            [|_| {}, TaskRecord::remove_checkpoint, |record| record.begin_update().unwrap()];
+        let are_replaced = interruptions.map(|interrupt| {
+            let dir = tempfile::tempdir().unwrap();
+            let record = suspended_record(dir.path());
+            record.note_change(1).unwrap();
+            let refreshed = record.refresh_update(1, |file| {
+                interrupt(&record);
+                file.set_len(1)
+            });
+            assert_eq!(refreshed.is_ok(), record.open_update().unwrap().is_some());
+            (refreshed.is_ok(), record.noted_change().is_some())
+        });
+        assert_eq!(are_replaced, [(true, false), (false, false), (false, true)]);
+    }
+
+    fn suspended_record(records_dir: &Path) -> TaskRecord {
+        let record = TaskRecord { dir: records_dir.join("1_0.0") };
+        fs::create_dir(&record.dir).unwrap();
+        record.create_checkpoint(rustix::process::geteuid().as_raw()).unwrap();
+        let suspended = SuspendedAttempt {
+            number: 1,
+            cause: SuspendCause::Request,
+            resume_error: None,
+            guesses_receipt: None,
+            run_ms: 0,
+            is_warned: false,
+            dropped_bytes: 0,
+            usage: HomeUsage::ending_now(0, Default::default()),
+        };
+        record.write_json(SUSPENDED_FILE, &suspended).unwrap();
+        record
+    }
+
+    #[test]
     fn an_update_that_cannot_begin_or_is_begun_twice_stays_unfinished() {
         for (is_blocked, begin_count, expected) in [(false, 1, false), (false, 2, true), (true, 1, true)] {
             let dir = tempfile::tempdir().unwrap();
-            let (record, new) = (TaskRecord { dir: dir.path().into() }, dir.path().join(NEW_UPDATE_FILE));
-            record.create_checkpoint(rustix::process::geteuid().as_raw()).unwrap();
+            let record = suspended_record(dir.path());
+            let new = record.dir.join(NEW_UPDATE_FILE);
             if is_blocked {
                 std::os::unix::fs::symlink("missing/file", &new).unwrap();
             }

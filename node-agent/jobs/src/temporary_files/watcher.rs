@@ -1,6 +1,7 @@
-//! Notes on the disk which suspended tasks' temporary files have changed.
+//! Saves the temporary files of suspended tasks again when they change.
 //!
-//! A power cut leaves only their saved state, in which a lock may still be taken. The restore of such a task then asks first.
+//! A power cut leaves only their saved state, in which a lock may still be taken. A change is noted on the disk first, so that
+//! the restore asks if the power fails before the new state is saved.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -10,12 +11,13 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use std::time::Instant;
 
 use checkpoint::save::helper::Comparison;
 use itertools::Itertools;
 use parking_lot::Mutex;
 
-use super::{reading_helper, warn};
+use super::{UPDATE_FAILURE, reading_helper, warn, write_update};
 use crate::record::TaskRecord;
 
 /// Compares the temporary files of a node's suspended tasks with their saved state.
@@ -28,7 +30,7 @@ struct Shared {
     state: Mutex<State>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     /// The directory of the records, until it has been listed. The queue may be unknown after the agent's start.
     unlisted: Option<PathBuf>,
@@ -36,6 +38,8 @@ struct State {
     tasks: HashMap<PathBuf, Watched>,
     /// The users whose last round has not ended. A user can stall the helper, as with a FUSE server.
     busy_users: HashSet<u32>,
+    /// Until when each user's changes are only noted, because saving the last ones has taken long.
+    costly_until: HashMap<u32, Instant>,
 }
 
 #[derive(Clone, Debug)]
@@ -44,7 +48,7 @@ struct Watched {
     uid: u32,
     suspension: u32,
     suspended_unix_ms: u64,
-    /// Whether it has no files, or its change is noted.
+    /// Whether it has no files, or counts as changed for good.
     is_settled: bool,
 }
 
@@ -55,7 +59,7 @@ impl ChangeWatcher {
     /// Creates a watcher for the tasks in the directory of records.
     #[must_use]
     pub fn new(records_dir: PathBuf) -> ChangeWatcher {
-        let state = State { unlisted: Some(records_dir), tasks: HashMap::new(), busy_users: HashSet::new() };
+        let state = State { unlisted: Some(records_dir), ..State::default() };
         ChangeWatcher(Arc::new(Shared { is_stopped: AtomicBool::new(false), state: Mutex::new(state) }))
     }
 
@@ -67,7 +71,7 @@ impl ChangeWatcher {
             let due = shared.state.lock().take_due(candidates);
             for (uid, tasks) in due {
                 let own = Arc::clone(&shared);
-                if thread::Builder::new().spawn(move || own.compare_all(uid, &tasks)).is_err() {
+                if thread::Builder::new().spawn(move || own.serve_user(uid, &tasks)).is_err() {
                     shared.state.lock().busy_users.remove(&uid);
                 }
             }
@@ -108,34 +112,79 @@ impl State {
 }
 
 impl Shared {
-    fn compare_all(&self, uid: u32, tasks: &[Watched]) {
-        let mut same_count = 0;
-        for task in tasks {
-            let comparison = compare(&task.record);
-            if self.is_stopped.load(Ordering::Relaxed) {
-                break;
+    fn serve_user(&self, uid: u32, tasks: &[Watched]) {
+        let changed = self.note_changes(tasks);
+        let started = Instant::now();
+        if !changed.is_empty()
+            && self.state.lock().costly_until.get(&uid).is_none_or(|until| *until <= started)
+        {
+            for task in changed.iter().take_while(|_| started.elapsed().as_secs() < SAVING_TIME_MAX_S) {
+                self.refresh(task);
             }
-            let settled = match comparison {
-                Ok(Comparison::Same) if same_count < WATCHED_TASKS_MAX => {
-                    same_count += 1;
-                    continue;
-                }
-                Ok(Comparison::NoFiles) => Ok(()),
-                Ok(Comparison::Same | Comparison::Changed) => task.record.note_change(task.suspension),
-                Err(error) => Err(error),
-            };
-            match settled {
-                Ok(()) => self.settle(task),
-                Err(error) => warn(&task.record, "cannot check its temporary files for changes", &error),
-            }
+            self.state
+                .lock()
+                .costly_until
+                .insert(uid, Instant::now() + started.elapsed() * SAVING_COST_DIVISOR);
         }
         self.state.lock().busy_users.remove(&uid);
+    }
+
+    /// Returns the tasks whose files are to be saved again.
+    fn note_changes<'a>(&self, tasks: &'a [Watched]) -> Vec<&'a Watched> {
+        let (mut changed, mut count, mut bytes) = (Vec::new(), 0, 0);
+        for task in tasks {
+            // Its files need not be read until they are saved.
+            let comparison =
+                if task.record.has_new_change() { Ok(Comparison::Changed) } else { compare(&task.record) };
+            if self.is_stopped.load(Ordering::Relaxed) {
+                return Vec::new();
+            }
+            let noted = comparison.and_then(|comparison| {
+                count += usize::from(comparison != Comparison::NoFiles);
+                bytes += if let Comparison::Same(read_bytes) = comparison { read_bytes } else { 0 };
+                let is_watched = count <= WATCHED_TASKS_MAX && bytes <= WATCHED_BYTES_MAX;
+                match comparison {
+                    Comparison::NoFiles => self.settle(task),
+                    _ if !is_watched => {
+                        task.record.note_change(task.suspension).map(|()| self.settle(task))?
+                    }
+                    Comparison::Same(_) => {}
+                    Comparison::Changed => {
+                        task.record.note_change(task.suspension).map(|()| changed.push(task))?
+                    }
+                }
+                Ok(())
+            });
+            noted
+                .unwrap_or_else(|error| report(task, "cannot check its temporary files for changes", &error));
+        }
+        changed
+    }
+
+    fn refresh(&self, task: &Watched) {
+        let refreshed = task.record.refresh_update(task.suspension, |output| {
+            // A shutdown that begins later removes the file.
+            let is_stopped = self.is_stopped.load(Ordering::Relaxed);
+            if is_stopped { Err(io::ErrorKind::NotFound.into()) } else { write_update(&task.record, output) }
+        });
+        // The change stays noted.
+        if let Err(error) = refreshed {
+            report(task, UPDATE_FAILURE, &error);
+            self.settle(task);
+        }
     }
 
     fn settle(&self, task: &Watched) {
         if let Some(known) = self.state.lock().tasks.get_mut(task.record.dir()) {
             known.is_settled |= known.suspension == task.suspension;
         }
+    }
+}
+
+/// Logs an error, unless the task has only been resumed or removed.
+fn report(task: &Watched, failure: &str, error: &io::Error) {
+    if error.kind() != io::ErrorKind::NotFound {
+        warn(&task.record, failure, error);
     }
 }
 
@@ -146,5 +195,12 @@ fn compare(record: &TaskRecord) -> io::Result<Comparison> {
     Ok(serde_json::from_slice(&report).unwrap_or(Comparison::Changed))
 }
 
-/// Maximum number of one user's tasks that are compared in each round. The files of older ones count as changed.
+/// Maximum number of one user's tasks that are compared in each round, and size of their files. Those of older ones count as changed.
 const WATCHED_TASKS_MAX: usize = 100;
+const WATCHED_BYTES_MAX: usize = 128 << 20;
+
+/// Time after which a round saves no further task, so that the next comparison is not late.
+const SAVING_TIME_MAX_S: u64 = 5;
+
+/// Saving takes at most a tenth of the time for each user.
+const SAVING_COST_DIVISOR: u32 = 10;

@@ -3,8 +3,7 @@
 //! A lock that another program has released must not come back, and a file that a cleaner has deleted must not be lost. Nothing
 //! shows which has happened. So cleaners are kept away, and after a day the user decides.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs;
 use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
@@ -14,7 +13,7 @@ use machine::units::to_usize;
 use rustix::fs::OFlags;
 
 use super::item::find;
-use super::{Journal, Lacking, Obstacle, RestoreError};
+use super::{Journal, Lacking, Obstacle, RestoreError, file_error, overwrite};
 use crate::description::{Description, Origin, SavedPath, TemporaryEntry, TemporaryItem};
 use crate::ownership::is_own;
 use crate::restore::JOURNAL_PREFIX;
@@ -111,44 +110,46 @@ fn copy_deleted_to(parent: &Path, tree: &Description, lacking: &Lacking) -> io::
     Ok(copies.keep())
 }
 
-/// Gives both the times and a list of them the later time of each path. The list keeps the latest paths, durably.
-fn merge_with_list(times: &mut BTreeMap<SavedPath, u64>, list: &fs::File) -> io::Result<()> {
+/// Adds paths to root's list, durably, and returns all that it has. It keeps the latest.
+fn extend_list(list: &fs::File, new: &[(SavedPath, u64)]) -> io::Result<Vec<(SavedPath, u64)>> {
     // The journal's lock does not suffice, because a cleaner may have replaced the journal.
     list.lock()?;
-    let mut merge = || {
+    let extend = || {
         let mut bytes = vec![0; to_usize(list.metadata()?.len())];
         list.read_exact_at(&mut bytes, 0)?;
         let listed: Vec<(SavedPath, u64)> = rmp_serde::from_slice(&bytes).unwrap_or_default();
-        for (path, unix_ms) in &listed {
-            times.entry(path.clone()).and_modify(|time| *time = (*time).max(*unix_ms)).or_insert(*unix_ms);
+        if new.is_empty() {
+            return Ok(listed);
         }
-        let mut latest: Vec<(SavedPath, u64)> = times.clone().into_iter().collect();
-        latest.sort_by_key(|(_, unix_ms)| Reverse(*unix_ms));
-        latest.truncate(LISTED_PATHS_MAX);
-        if latest == listed {
-            return Ok(());
-        }
-        let bytes = rmp_serde::to_vec(&latest).map_err(io::Error::other)?;
-        list.write_all_at(&bytes, 0)?;
-        list.set_len(bytes.len() as u64)?;
-        list.sync_all()
+        let (mut seen, mut size) = (BTreeSet::new(), 0);
+        let latest =
+            new.iter().chain(&listed).filter(|(path, _)| seen.insert(path)).take_while(|(path, _)| {
+                size += path.as_path().as_os_str().len() + LISTED_TIME_BYTES;
+                size <= LIST_BYTES_MAX
+            });
+        let bytes = rmp_serde::to_vec(&latest.collect::<Vec<_>>()).map_err(io::Error::other)?;
+        overwrite(list, &bytes).and_then(|()| list.sync_all()).map(|()| listed)
     };
-    merge().and(list.unlock())
+    let extended = extend();
+    list.unlock().and(extended)
 }
 
 impl Journal {
     /// Returns the tree's deleted files and directories that it or another job has needed, and that therefore come back. They may
     /// have been changed first or only been renamed, or hold a released lock.
-    pub(super) fn note_needed(&mut self, tree: &Description) -> Lacking {
+    pub(super) fn note_needed(&mut self, tree: &Description) -> Result<Lacking, RestoreError> {
+        let mut needed = Vec::new();
         for entry in self.entries_of_this_boot(tree) {
-            let needed = entry.deleted_items(tree).0.into_iter().map(|item| entry.path_of(&item.path));
-            let needed: Vec<SavedPath> =
-                needed.filter(|path| path.as_path().parent().is_some_and(Path::exists)).collect();
-            self.needed_unix_ms.extend(needed.into_iter().map(|path| (path, machine::clock::unix_ms())));
+            let paths = entry.deleted_items(tree).0.into_iter().map(|item| entry.path_of(&item.path));
+            let topmost = paths.filter(|path| path.as_path().parent().is_some_and(Path::exists));
+            needed.extend(topmost.map(|path| (path, machine::clock::unix_ms())));
         }
-        if let Some(list) = &self.recreated_list {
-            // On a full disk the journal must do.
-            let _ = merge_with_list(&mut self.needed_unix_ms, list);
+        // The user can write anything into the journal, so none of that reaches root's list.
+        let listed = self.recreated_list.as_ref().map(|list| extend_list(list, &needed)).transpose();
+        let listed =
+            listed.map_err(file_error("list the files that come back in", "the state directory".as_ref()))?;
+        for (path, unix_ms) in listed.into_iter().flatten().chain(needed) {
+            self.needed_unix_ms.entry(path).and_modify(|time| *time = unix_ms.max(*time)).or_insert(unix_ms);
         }
         let since = self.needed_unix_ms.iter().filter(|(_, unix_ms)| **unix_ms >= tree.origin.unix_ms);
         // Another job's open file brings nothing else back.
@@ -159,7 +160,7 @@ impl Journal {
             })
         };
         let own = since.filter(|(path, _)| tree.uses(path.as_path()) || has_directory(path));
-        own.map(|(path, _)| (path.clone(), Obstacle::Recreated)).collect()
+        Ok(own.map(|(path, _)| (path.clone(), Obstacle::Recreated)).collect())
     }
 
     /// Returns the saved entries that matter, and for whose deletion no reboot is to blame.
@@ -214,8 +215,11 @@ impl TemporaryEntry {
     }
 }
 
-/// Maximum number of paths in root's list for one user.
-const LISTED_PATHS_MAX: usize = 1000;
+/// Maximum size of root's list for one user.
+const LIST_BYTES_MAX: usize = 256 << 10;
+
+/// Maximum size of an entry in that list, apart from its path.
+const LISTED_TIME_BYTES: usize = 16;
 
 /// The age below which the cleaners of `/tmp` usually delete nothing: a day.
 const CLEANER_AGE_MS_MIN: u64 = 24 * 3_600_000;

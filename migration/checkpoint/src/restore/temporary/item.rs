@@ -36,7 +36,7 @@ fn link(file: &PathFd, path: &Path) -> io::Result<()> {
 }
 
 impl TemporaryItem {
-    pub(crate) fn has_size(&self, bytes: u64) -> bool {
+    pub(super) fn has_size(&self, bytes: u64) -> bool {
         self.original.is_some() || self.content.len() as u64 == bytes
     }
 
