@@ -37,6 +37,7 @@ pub(super) fn through_reboots() {
     // The directory comes back for one job, with its lock. The other lock stays released.
     shell.run("rm -r /tmp/shared /tmp/before.lock");
     assert_fails(&shell, &format!("homing resume {opener}"), 6, "/tmp/shared (it was deleted or renamed");
+    wait_until(&lab, "the first change to be saved", || update_inode(&lab, &before).is_some());
     shut_down(&lab);
     reboot(&mut lab);
 

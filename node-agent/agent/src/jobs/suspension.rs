@@ -68,8 +68,16 @@ impl Jobs {
 
     /// Starts looking for changes to the temporary files of suspended tasks.
     pub(super) fn compare_temporary_files(&self) {
-        let records = self.local_tasks.iter().filter_map(|(id, local)| self.record_of(*id, local));
-        self.change_watcher.start_round(records.collect());
+        let state = self.cluster_state();
+        let reported = state.queue.jobs().flat_map(|job| {
+            let own = job.suspended_tasks().filter(|(_, suspension)| suspension.node == self.me.id);
+            own.filter_map(|(id, _)| {
+                Some(TaskRecord::for_attempt(&self.records_dir, id, job.stored_task(id.index)?.attempt))
+            })
+        });
+        // A suspension that the queue does not know yet is among these.
+        let running = self.local_tasks.iter().filter_map(|(id, local)| self.record_of(*id, local));
+        self.change_watcher.start_round(reported.chain(running).collect());
     }
 
     fn record_of(&self, id: TaskId, local: &LocalTask) -> Option<TaskRecord> {
