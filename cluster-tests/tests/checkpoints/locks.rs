@@ -41,9 +41,8 @@ pub(super) fn through_reboots() {
     shut_down(&lab);
     reboot(&mut lab);
 
-    // A user's locked journal stalls their resumption and their updates, but not another user's.
+    // A user's locked journal stalls their resumption and so the shutdown, but not the saving of another user's change.
     let shell = Shell::on_disk(&lab, "locks");
-    lab.node(1).run(&["rm", &record_file(&kept, ".existed")]).unwrap();
     shell.write(
         "holder",
         "exec flock -F /dev/shm/.homing-restored-$(id -u)-* sh -c 'echo $$ >holder.pid; exec cat'",
@@ -55,8 +54,9 @@ pub(super) fn through_reboots() {
     let earlier = update_inode(&lab, &theirs);
     std::thread::scope(|scope| {
         scope.spawn(|| shut_down(&lab));
+        run_as(User::Colleague, &shell, "echo >/tmp/theirs");
         wait_until(&lab, "the other user's update", || update_inode(&lab, &theirs) != earlier);
-        assert!(has_file(&lab, &kept, ".due") && !has_file(&lab, &theirs, ".due"));
+        lab.node(1).run(&["pgrep", "-f", " agent "]).unwrap();
         holder.finish(wait_timeout()).unwrap();
     });
     reboot(&mut lab);

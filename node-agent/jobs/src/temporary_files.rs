@@ -45,7 +45,7 @@ pub async fn start_keeping(records_dir: PathBuf, run_dir: &Path) {
     }
 }
 
-/// Marks the tasks in the directory of records that were suspended before this shutdown, and returns the thread that updates them.
+/// Marks the tasks in the directory of records that were suspended before this shutdown or have a change, and returns the thread that updates them.
 #[must_use]
 pub fn start_updates(records_dir: &Path, shutdown_unix_ms: u64) -> JoinHandle<()> {
     let mut suspended = list_suspended(records_dir, shutdown_unix_ms);
@@ -56,15 +56,15 @@ pub fn start_updates(records_dir: &Path, shutdown_unix_ms: u64) -> JoinHandle<()
     thread::spawn(|| for_each_user(suspended, update, UPDATE_FAILURE))
 }
 
-/// Returns the tasks that were suspended before that time, with their users. The newest comes first, because it decides the
-/// content of a file that several have.
+/// Returns the tasks that were suspended before that time, or whose files have changed, with their users. The newest comes first,
+/// because it decides the content of a file that several have.
 fn list_suspended(records_dir: &Path, before_unix_ms: u64) -> Vec<(u32, TaskRecord)> {
     let describe = |(_, record): (TaskId, TaskRecord)| {
         let (uid, _) = record.checkpoint_usage()?;
         Some((record.suspended().ok()??.usage.ended_unix_ms, uid, record))
     };
     let all = TaskRecord::list(records_dir).into_iter().filter_map(describe);
-    let earlier = all.filter(|(unix_ms, ..)| *unix_ms < before_unix_ms);
+    let earlier = all.filter(|(unix_ms, _, record)| *unix_ms < before_unix_ms || record.has_new_change());
     earlier.sorted_by_key(|(unix_ms, ..)| Reverse(*unix_ms)).map(|(_, uid, record)| (uid, record)).collect()
 }
 

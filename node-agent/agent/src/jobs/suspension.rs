@@ -62,7 +62,6 @@ impl Jobs {
     /// Starts no further task, and suspends the running ones.
     pub(crate) fn begin_shutdown(&mut self) {
         self.shutdown_unix_ms = Some(unix_ms());
-        self.change_watcher.stop();
         self.reconcile_own_tasks();
     }
 
@@ -86,6 +85,7 @@ impl Jobs {
 
     /// Starts saving the temporary files of the tasks that were suspended earlier, as they are now.
     pub(crate) fn update_temporary_files(&self) -> JoinHandle<()> {
+        self.change_watcher.stop();
         jobs::temporary_files::start_updates(&self.records_dir, self.shutdown_unix_ms.unwrap_or(u64::MAX))
     }
 

@@ -103,8 +103,8 @@ impl Evacuation {
 /// How long a shutdown waits while no family is migrating.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// How long the updates wait for other tasks. Those are frozen by then, and a user who stalls one must not use up the time of all.
-const UPDATE_DELAY_MAX: Duration = Duration::from_secs(5);
+/// How long the updates wait for other tasks. A user who stalls one must not use up the time of all.
+const UPDATE_DELAY_MAX: Duration = Duration::from_secs(65);
 
 const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 

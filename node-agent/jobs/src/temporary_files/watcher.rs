@@ -167,10 +167,9 @@ impl Shared {
             let is_stopped = self.is_stopped.load(Ordering::Relaxed);
             if is_stopped { Err(io::ErrorKind::NotFound.into()) } else { write_update(&task.record, output) }
         });
-        // The change stays noted.
+        // The change stays noted, and a later round tries again.
         if let Err(error) = refreshed {
-            report(task, UPDATE_FAILURE, &error);
-            self.settle(task);
+            tracing::debug!(%error, "{}: {UPDATE_FAILURE}", task.record.dir().display());
         }
     }
 
