@@ -150,7 +150,7 @@ pub fn compare_temporary_files(
     user: &Credentials,
 ) -> io::Result<Comparison> {
     let mut tree = read_as_user(checkpoint, update, existed, user)?.description;
-    // After a shutdown that was called off, the next boot uses its update.
+    // A restore in this boot ignores the update, but one after a power cut uses it.
     if tree.origin.is_this_boot() && update.metadata()?.len() > 0 {
         tree.temporary = file::read_update(update).map_err(io::Error::other)?;
     }

@@ -110,7 +110,7 @@ fn copy_deleted_to(parent: &Path, tree: &Description, lacking: &Lacking) -> io::
     Ok(copies.keep())
 }
 
-/// Adds paths to root's list, durably, and returns all that it has. It keeps the latest.
+/// Adds paths to root's list, durably, and returns those that it had before. It keeps the latest.
 fn extend_list(list: &fs::File, new: &[(SavedPath, u64)]) -> io::Result<Vec<(SavedPath, u64)>> {
     // The journal's lock does not suffice, because a cleaner may have replaced the journal.
     list.lock()?;
