@@ -181,6 +181,11 @@ pub(crate) fn check_unprivileged(
     Err(Failure::new(ExitCode::NotAllowed, summary, reason).with_advice(hint))
 }
 
+/// Returns the process if it can be a checkpoint helper. Only such a one has root's real ID, which bounds the number of their requests.
+pub(crate) fn find_helper(pid: u32) -> Option<Process> {
+    procfs::process(pid).filter(|helper| helper.uids[0] == 0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

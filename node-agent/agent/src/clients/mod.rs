@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use transport::frame::{Reader, Writer};
 
 use crate::{AgentError, Event};
-use access::{Caller, load_caller};
+use access::{Caller, find_helper, load_caller};
 use client_process::ClientProcess;
 use pacer::ListingPacer;
 
@@ -67,7 +67,9 @@ pub(super) async fn serve(listener: UnixListener, events: mpsc::Sender<Event>) {
         };
         let Ok(owner) = client_credentials(&stream, &credentials) else { continue };
         let client = ClientProcess::from_stream(&stream, credentials.pid());
-        if let Some(claim) = client_limits.claim(owner.uid) {
+        let as_helper =
+            || client.pid().and_then(find_helper).and_then(|_| client_limits.claim_for_helper(owner.uid));
+        if let Some(claim) = client_limits.claim(owner.uid).or_else(as_helper) {
             let (events, pacer) = (events.clone(), Arc::clone(&pacer));
             tokio::spawn(async move {
                 serve_client(stream, client, owner, events, &pacer).await;
@@ -166,18 +168,24 @@ fn client_credentials(stream: &ClientStream, credentials: &UCred) -> Result<JobO
 struct ClientQuotas {
     root_quota: Quotas,
     non_root_quota: Quotas,
+    /// Commands must not keep a job from being saved.
+    helper_quota: Quotas,
 }
 
 impl Default for ClientQuotas {
     fn default() -> ClientQuotas {
         let shares = || Quotas::new(CLIENTS_MAX, CLIENTS_PER_UID_MAX);
-        ClientQuotas { root_quota: shares(), non_root_quota: shares() }
+        ClientQuotas { root_quota: shares(), non_root_quota: shares(), helper_quota: shares() }
     }
 }
 
 impl ClientQuotas {
     fn claim(&self, uid: u32) -> Option<QuotaClaim> {
         if uid == 0 { &self.root_quota } else { &self.non_root_quota }.claim(uid, 1).ok()
+    }
+
+    fn claim_for_helper(&self, uid: u32) -> Option<QuotaClaim> {
+        self.helper_quota.claim(uid, 1).ok()
     }
 }
 

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
+use std::time::Duration;
 
 use checkpoint::caller::{Caller, Mounts};
 use checkpoint::file::CheckpointFile;
@@ -13,10 +14,11 @@ use machine::exit::{ExitCode, Failure, OrFail};
 use machine::pid::LocalPid;
 use machine::runs::TemporaryUse;
 use machine::user_files::Credentials;
+use protocol::api::client::Client;
 use protocol::api::{Request, Response};
 
 use crate::args::{CommonArgs, HelperCaller, HelperTask, HelperUser, SuspendedTask};
-use crate::{block_on, request_agent};
+use crate::block_on;
 
 pub(crate) fn run_helper(common: &CommonArgs, task: HelperTask) -> Result<(), Failure> {
     carry_out(common, task).or_fail("the checkpoint helper has failed")
@@ -68,10 +70,19 @@ fn file(stream: impl AsFd) -> io::Result<File> {
 
 struct LocalAgent<'a>(&'a CommonArgs);
 
+impl LocalAgent<'_> {
+    fn request(&self, request: &Request) -> Result<Response, Failure> {
+        let socket = self.0.agent_socket();
+        block_on(async {
+            Client::connect_within(&socket, TURN_TIMEOUT).await?.request(request, |_, _| {}).await
+        })?
+    }
+}
+
 impl Agent for LocalAgent<'_> {
     fn bring_home(&self, pids: &[LocalPid]) -> Result<Whereabouts, String> {
         let request = Request::HoldAtHome { pids: pids.iter().map(|pid| pid.get()).collect() };
-        match block_on(request_agent(self.0, &request)).flatten() {
+        match self.request(&request) {
             Ok(Response::Ack) => Ok(Whereabouts::Home),
             Ok(_) => Ok(Whereabouts::Coming),
             Err(failure) if failure.code == ExitCode::UnderWay => Ok(Whereabouts::Coming),
@@ -81,9 +92,12 @@ impl Agent for LocalAgent<'_> {
 
     fn temporary_use(&self, program: LocalPid, started_unix_ms: u64) -> TemporaryUse {
         let request = Request::TemporaryUse { pid: program.get(), started_unix_ms };
-        match block_on(request_agent(self.0, &request)).flatten() {
+        match self.request(&request) {
             Ok(Response::TemporaryUse(recorded)) => recorded,
             _ => TemporaryUse::default(),
         }
     }
 }
+
+/// How long a helper waits for a connection. A shutdown starts one for each task at once, and loses those that give up.
+const TURN_TIMEOUT: Duration = Duration::from_secs(600);

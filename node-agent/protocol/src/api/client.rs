@@ -39,6 +39,14 @@ impl Client {
     /// # Errors
     /// `NoAgent` if no agent replies, `Version` if the agent has an unknown protocol version.
     pub async fn connect(socket: &Path) -> Result<Client, Failure> {
+        Client::connect_within(socket, AGENT_BUSY_TIMEOUT).await
+    }
+
+    /// Like [`Client::connect`], but waits this long while the agent has too many clients.
+    ///
+    /// # Errors
+    /// Fails like [`Client::connect`].
+    pub async fn connect_within(socket: &Path, busy_timeout: Duration) -> Result<Client, Failure> {
         let started = Instant::now();
         let mut offered = Encoding::MessagePack;
         loop {
@@ -48,7 +56,7 @@ impl Client {
                 Some(client) => offered = client.encoding,
                 None => {}
             }
-            if started.elapsed() > AGENT_BUSY_TIMEOUT {
+            if started.elapsed() > busy_timeout {
                 let why = "the agent keeps closing the connection: too many commands are connected at the same time";
                 let advice = "run fewer homing commands at the same time";
                 return Err(connection_failure(socket, why).with_advice(advice));
