@@ -180,6 +180,23 @@ pub(super) fn with_changed_input() {
     shell.write("input", "first");
     assert_fails(shell, &format!("homing resume {waiting}"), 0, "resumed job");
     assert_eq!((shell.wait(waiting), shell.run(&format!("homing logs {waiting}"))), (0, "first".into()));
+    an_array_is_refused_as_a_whole(&Shell::new(&lab, "array"));
+}
+
+/// The second task's restore waits at a FIFO until the first has been refused.
+fn an_array_is_refused_as_a_whole(shell: &Shell<'_>) {
+    shell.write("input", "first");
+    let id = shell.submit("--cpus 0 --array 0-1 --stdin input -- sh -c 'idle $HOMING_TASK 1; cat'");
+    let _ = ["0", "1"].map(|task| shell.pid(task));
+    shell.run(&format!("homing suspend {id}"));
+    shell.write("input", "other");
+    let fifo = format!("/var/lib/homing/jobs/{id}_1.0/temporary-files");
+    shell.lab.node(1).run(&["mkfifo", &fifo]).unwrap();
+    let resuming = shell.start(&format!("homing resume {id}"));
+    wait_for_event(shell, &format!("job {id}_0 could not be resumed"));
+    shell.lab.node(1).run(&["sh", "-c", "exec 3>$0; rm $0", &fifo]).unwrap();
+    let stderr = String::from_utf8(resuming.finish(wait_timeout()).unwrap().stderr).unwrap();
+    assert!([0, 1].iter().all(|task| stderr.contains(&format!("{id}_{task}: "))), "{stderr}");
 }
 
 fn an_array_is_suspended_and_cancelled(shell: &Shell<'_>) {

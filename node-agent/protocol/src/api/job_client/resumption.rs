@@ -93,7 +93,8 @@ impl JobClient {
                 JobResponse::ResumptionStatus(status) => status,
                 other => return Err(unexpected_reply(&other)),
             };
-            if !now.failures.is_empty() {
+            // The next resumption must find all tasks suspended again.
+            if !now.failures.is_empty() && now.restoring == 0 {
                 let advice = format!(
                     "the job is held; remove the cause and resume it again, or first give up its progress: homing \
                      requeue {job}"
