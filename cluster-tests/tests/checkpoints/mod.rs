@@ -58,6 +58,9 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             temporary::of_others,
         )
         .on_namespaces("no_released_lock_comes_back_unreported", locks::through_reboots)
+        .on_namespaces("an_unsaved_change_holds_its_users_jobs", locks::without_an_update)
+        .on_namespaces("changes_around_the_agents_end_are_saved", locks::around_the_agents_end)
+        .on_namespaces("a_lock_that_is_released_during_a_shutdown_stays_so", locks::during_a_shutdown)
         .on_namespaces("what_a_job_restores_ends_with_it", in_job::ends_with_it)
         .on_namespaces("a_job_is_suspended_and_resumed", jobs::by_its_owner)
         .on_namespaces("resume_reports_a_job_that_cannot_be_restored", jobs::with_changed_input)

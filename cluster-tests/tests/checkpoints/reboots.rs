@@ -117,8 +117,12 @@ fn submit_pool(shell: &Shell<'_>) -> String {
 
 /// Tells home's agent that the machine is going down, and waits until it has exited.
 pub(super) fn shut_down(lab: &Lab) {
+    stop_agent(lab, "PWR");
+}
+
+pub(super) fn stop_agent(lab: &Lab, signal: &str) {
     let agent = lab.node(1).run(&["pgrep", "-of", " agent "]).unwrap().text();
-    lab.node(1).run(&["kill", "-PWR", &agent]).unwrap();
+    lab.node(1).run(&["kill", "-s", signal, &agent]).unwrap();
     wait_until(lab, "the agent to exit", || lab.node(1).run(&["kill", "-0", &agent]).is_err());
 }
 

@@ -179,11 +179,7 @@ pub(super) fn of_others() {
     shell.pid("younger");
     shell.run(&format!("homing suspend {younger}"));
     shell.run("sh -c 'echo 6 >/tmp/beside'");
-    // This makes the next update of the other job fail.
-    let update = format!("/var/lib/homing/jobs/{crowded}_0.0/temporary-files");
-    lab.node(1).run(&["sh", "-ec", "cp $0 $0.intact; truncate -s 1 $0", &update]).unwrap();
     shut_down(&lab);
-    lab.node(1).run(&["sh", "-ec", "mv $0.intact $0", &update]).unwrap();
     reboot(&mut lab);
 
     let shell = Shell::on_disk(&lab, "others");
@@ -197,7 +193,6 @@ pub(super) fn of_others() {
     let held = shell.run(&format!(
         "sh -c '! homing resume {crowded} 2>&1 && find /tmp -maxdepth 1 -name \"*-lacks-*\" | xargs -r cat'"
     ));
-    assert!(held.contains("/tmp/whole (it is as last saved"), "{held}");
     assert!(held.contains("/tmp/mine (only a part"), "{held}");
     shell.run(&format!("homing resume {changed} {alone} {crowded} {stated}"));
     assert_fails(

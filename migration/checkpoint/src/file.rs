@@ -13,11 +13,12 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use machine::units::{format_mib, to_usize};
+use rustix::fs::{FallocateFlags, fallocate};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::content::{self, BLOCK_BYTES, Progress};
-use crate::description::{Boot, Description, InvalidDescription, SavedPath, TemporaryEntry};
+use crate::description::{Boot, Description, InvalidDescription, SavedPath};
 
 mod expansion;
 #[cfg(test)]
@@ -75,15 +76,12 @@ impl CheckpointFile {
         Ok(CheckpointFile { file, version, bytes, description, lacks_update: false, recreated_list: None })
     }
 
-    /// Takes the temporary files from an update, unless the node is still in the checkpoint's boot. An update has a header, no
-    /// content, and a list of entries as its description.
+    /// Takes the temporary files from an update, which has a header, no content, and a list of entries as its description.
     ///
     /// # Errors
     /// Fails if the update is damaged.
     pub fn apply_update(&mut self, update: &File) -> Result<(), FormatError> {
-        if !self.description.origin.is_this_boot() {
-            self.description.temporary = read_update(update)?;
-        }
+        self.description.temporary = decode_value(&Parts::read(update)?.encoded)?;
         Ok(())
     }
 
@@ -110,10 +108,10 @@ impl CheckpointFile {
     pub(crate) fn write_existed_list(&self, list: &File, paths: &BTreeSet<SavedPath>) -> io::Result<()> {
         let content = (Boot::current(), self.description.origin.unix_ms, paths);
         let bytes = rmp_serde::to_vec(&content).map_err(io::Error::other)?;
-        list.write_all_at(&bytes, 0).and_then(|()| list.set_len(bytes.len() as u64))
+        overwrite(list, &bytes)
     }
 
-    /// Makes a restore after a reboot ask first, because an update has failed or a power cut has prevented it.
+    /// Makes a restore after a reboot ask first, because a boot has ended with a change that no update has saved.
     pub fn note_failed_update(&mut self) {
         self.lacks_update = !self.description.origin.is_this_boot();
     }
@@ -187,8 +185,22 @@ impl Parts {
     }
 }
 
-pub(crate) fn read_update(update: &File) -> Result<Vec<TemporaryEntry>, FormatError> {
-    decode_value(&Parts::read(update)?.encoded)
+/// Returns whether two updates have the same header, which includes a digest of the rest.
+#[must_use]
+pub fn is_same_update(one: &File, other: &File) -> bool {
+    let [one, other] = [one, other].map(|file| {
+        let mut header = [0; 8 * HEADER_WORDS];
+        file.read_exact_at(&mut header, 0).ok().map(|()| header)
+    });
+    one.is_some() && one == other
+}
+
+/// Replaces a file's content, unless there is no space for it. A partial write would lose the earlier records too.
+pub(crate) fn overwrite(file: &File, bytes: &[u8]) -> io::Result<()> {
+    match fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes.len() as u64) {
+        Err(error @ rustix::io::Errno::NOSPC) => Err(error.into()),
+        _ => file.write_all_at(bytes, 0).and_then(|()| file.set_len(bytes.len() as u64)),
+    }
 }
 
 /// Returns whether a file starts like a checkpoint.

@@ -221,7 +221,7 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
             start_logging(common.verbose, common.quiet);
             let records = common.dirs().jobs_dir();
             let listing = std::fs::read_dir(&records).or_fail(format!("cannot read {}", records.display()));
-            listing.map(|_| ::jobs::temporary_files::keep(&records))
+            listing.map(|_| ::jobs::temporary_files::create_at_boot(&records))
         }
         Verb::Trial { foreground } => self_test::main(foreground),
         // These verbs report errors to their parent process themselves, because standard error belongs to the parent.

@@ -14,11 +14,9 @@
 //! | `time-limit` | the agent, if the job is changed | the new time limit |
 //! | `suspend` | the agent | a request to suspend the program, with its cause |
 //! | `not-suspended` | the parent | why it has refused that request |
-//! | `checkpoint` | the parent | the saved program |
-//! | `temporary-files` | the agent, after a change and at a shutdown | a [later state](super::temporary_files) of the checkpoint's temporary files |
-//! | `temporary-files.due` | the agent, until that is written | its next version; if this stays, or has become `.missed`, the restore asks first |
-//! | `temporary-files.refresh` | the agent, after a change | its next version |
-//! | `temporary-files.changed` | the agent | the boot in which those files have changed; if it ends without an update, the restore asks first |
+//! | `checkpoint` | the parent | the saved program; its mode tells whether its temporary files are current |
+//! | `temporary-files` | the agent, after a reboot | the checkpoint's [temporary files](super::temporary_files) at the end of the last boot |
+//! | `temporary-files.latest` | the agent, after a change and at a shutdown | their state in this boot, written as `.next` |
 //! | `temporary-files.existed` | the agent, after a reboot | the entries that it has created or found, so that they are not created twice |
 //! | `suspended` | the parent, while the checkpoint is valid | the times and usage so far |
 //! | `status` | the parent; the agent for a dead parent | the result |
@@ -26,7 +24,8 @@
 //! | `stdout.turns`, `stderr.turns` | the parent | the [order](super::output) of the two streams |
 //! | `stdout.first`, `stderr.first` | the agent, for the [quota](super::quota) | offset of the first valid output |
 //!
-//! Beside the records, `recreated-UID` lists the deleted temporary files that have come back for a user's tasks.
+//! Beside the records, `recreated-UID` lists the deleted temporary files that have come back for a user's tasks, and `boot`
+//! names the boot to which the files `temporary-files.latest` belong.
 //!
 //! Space for `program` and `status` is reserved before anything is started, so that a full disk cannot lose either.
 //!
@@ -56,9 +55,11 @@ use crate::usage::HomeUsage;
 
 mod started;
 mod suspension;
+mod updates;
 
 pub use started::StartedProcess;
 pub use suspension::SuspendedAttempt;
+pub(crate) use updates::Mark;
 
 /// A task record: the directory at a task's home that holds the state and output of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]

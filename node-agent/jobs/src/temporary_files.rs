@@ -7,25 +7,61 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::Duration;
 
-use cluster::queue::TaskId;
 use itertools::Itertools;
+use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::parent::suspend::helper_command;
 use crate::quota::check_checkpoint_size;
-use crate::record::TaskRecord;
+use crate::record::{Mark, TaskRecord};
 pub use watcher::ChangeWatcher;
 
+mod boot;
 mod watcher;
 
-/// Creates the files that a reboot has deleted for the tasks in the directory of records, and keeps cleaners from deleting them.
-pub fn keep(records_dir: &Path) {
-    for_each_user(list_suspended(records_dir, u64::MAX), keep_files_of, "cannot restore its temporary files");
+/// A task whose checkpoint is all that exists of its program.
+#[derive(Clone, Debug)]
+struct Suspended {
+    record: TaskRecord,
+    uid: u32,
+    /// The number of the suspension in its attempt.
+    number: u32,
+    unix_ms: u64,
 }
 
-/// Runs [`keep`] from now on. At the first start in a boot it waits for that, so that the files precede new jobs.
+impl Suspended {
+    fn of(record: TaskRecord) -> Option<Suspended> {
+        let ((uid, _), suspended) = (record.checkpoint_usage()?, record.suspended().ok()??);
+        Some(Suspended { record, uid, number: suspended.number, unix_ms: suspended.usage.ended_unix_ms })
+    }
+}
+
+/// Creates the files that a reboot has deleted for the tasks in the directory of records, when no agent may be running.
+pub fn create_at_boot(records_dir: &Path) {
+    boot::begin(records_dir);
+    mark_unwatched(records_dir);
+    keep(records_dir);
+}
+
+/// Creates the files that a reboot has deleted, and keeps cleaners from deleting them.
+fn keep(records_dir: &Path) {
+    for_each_user(list_suspended(records_dir), |_, tasks| {
+        // The user's journal orders this with a resumption, so it needs no lock.
+        for Suspended { record, .. } in tasks {
+            let helper = record.open_update().and_then(|update| reading_helper("keep", record, update));
+            if let Err(error) = helper.and_then(run)
+                && error.kind() != io::ErrorKind::NotFound
+            {
+                warn(record, "cannot restore its temporary files", &error);
+            }
+        }
+    });
+}
+
+/// Creates the files that a reboot has deleted, and keeps cleaners away from now on. At the first start in a boot it waits for the
+/// files, so that they precede new jobs.
 pub async fn start_keeping(records_dir: PathBuf, run_dir: &Path) {
     let (done, first) = tokio::sync::oneshot::channel();
     tokio::spawn(async move {
@@ -45,38 +81,35 @@ pub async fn start_keeping(records_dir: PathBuf, run_dir: &Path) {
     }
 }
 
-/// Marks the tasks in the directory of records that were suspended before this shutdown or have a change, and returns the thread that updates them.
-#[must_use]
-pub fn start_updates(records_dir: &Path, shutdown_unix_ms: u64) -> JoinHandle<()> {
-    let mut suspended = list_suspended(records_dir, shutdown_unix_ms);
-    // All are marked first, because the agent may exit before any is done.
-    suspended.retain(|(_, record)| {
-        record.begin_update().inspect_err(|error| warn(record, UPDATE_FAILURE, error)).is_ok()
-    });
-    thread::spawn(|| for_each_user(suspended, update, UPDATE_FAILURE))
+/// Makes a reboot hold the saved tasks, unless an agent compares their files before it.
+fn mark_unwatched(records_dir: &Path) {
+    let records = TaskRecord::list(records_dir).into_iter().map(|(_, record)| record);
+    let saved: Vec<TaskRecord> = records.filter(|record| record.checkpoint_usage().is_some()).collect();
+    let for_each = |work: fn(&TaskRecord) -> io::Result<()>| {
+        for record in &saved {
+            let failure = "cannot note that its temporary files are not watched";
+            work(record).unwrap_or_else(|error| warn(record, failure, &error));
+        }
+    };
+    // In this order, one commit of the file system's journal covers all.
+    for_each(|record| record.set_mark(Mark::Behind, true).map(drop));
+    for_each(|record| record.open_checkpoint()?.sync_all());
 }
 
-/// Returns the tasks that were suspended before that time, or whose files have changed, with their users. The newest comes first,
-/// because it decides the content of a file that several have.
-fn list_suspended(records_dir: &Path, before_unix_ms: u64) -> Vec<(u32, TaskRecord)> {
-    let describe = |(_, record): (TaskId, TaskRecord)| {
-        let (uid, _) = record.checkpoint_usage()?;
-        Some((record.suspended().ok()??.usage.ended_unix_ms, uid, record))
-    };
-    let all = TaskRecord::list(records_dir).into_iter().filter_map(describe);
-    let earlier = all.filter(|(unix_ms, _, record)| *unix_ms < before_unix_ms || record.has_new_change());
-    earlier.sorted_by_key(|(unix_ms, ..)| Reverse(*unix_ms)).map(|(_, uid, record)| (uid, record)).collect()
+/// The newest comes first, because it decides the content of a file that several have.
+fn list_suspended(records_dir: &Path) -> Vec<Suspended> {
+    let all = TaskRecord::list(records_dir).into_iter().filter_map(|(_, record)| Suspended::of(record));
+    all.sorted_by_key(|task| Reverse(task.unix_ms)).collect()
 }
 
 /// Gives each user a thread, because a user can stall the helper, as with a FUSE server.
-fn for_each_user(tasks: Vec<(u32, TaskRecord)>, work: fn(&TaskRecord) -> io::Result<()>, failure: &str) {
+fn for_each_user(tasks: Vec<Suspended>, work: impl Fn(u32, &[Suspended]) + Sync) {
+    let work = &work;
     thread::scope(|scope| {
-        for records in tasks.into_iter().into_group_map().into_values() {
-            scope.spawn(move || {
-                records
-                    .iter()
-                    .for_each(|record| work(record).unwrap_or_else(|error| warn(record, failure, &error)));
-            });
+        for (uid, tasks) in tasks.into_iter().into_group_map_by(|task| task.uid) {
+            if let Err(error) = thread::Builder::new().spawn_scoped(scope, move || work(uid, &tasks)) {
+                tracing::warn!(%error, "cannot attend to the temporary files of user {uid}");
+            }
         }
     });
 }
@@ -85,51 +118,28 @@ fn warn(record: &TaskRecord, failure: &str, error: &io::Error) {
     tracing::warn!(%error, "{}: {failure}", record.dir().display());
 }
 
-/// The user's journal orders this with a resumption, so it needs no lock.
-fn keep_files_of(record: &TaskRecord) -> io::Result<()> {
-    reading_helper("keep", record)?.map_or(Ok(()), |mut helper| run(&mut helper))
-}
-
-/// Returns the command of a helper that reads a task's checkpoint and its update, unless the task has been resumed.
-fn reading_helper(work: &str, record: &TaskRecord) -> io::Result<Option<Command>> {
-    // A resumption removes the checkpoint before its update, so this order never finds the one without the other.
-    let (launch, update) = (record.read_launch()?, record.open_update()?);
-    let checkpoint = match record.open_checkpoint() {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        opened => opened?,
-    };
-    let mut helper = helper_command(work, &launch);
+/// Returns the command of a helper that reads a task's checkpoint and `update`. A resumption removes the checkpoint first, so if
+/// `update` is missing because of one, this fails.
+fn reading_helper(work: &str, record: &TaskRecord, update: Option<File>) -> io::Result<Command> {
+    let mut helper = helper_command(work, &record.read_launch()?);
     helper.arg("--existed").arg(record.existed_list());
-    helper.stdin(checkpoint).stdout(update.map_or_else(Stdio::null, Stdio::from));
-    Ok(Some(helper))
+    helper.stdin(record.open_checkpoint()?).stdout(update.map_or_else(Stdio::null, Stdio::from));
+    Ok(helper)
 }
 
-fn run(helper: &mut Command) -> io::Result<()> {
+fn run(mut helper: Command) -> io::Result<()> {
     let ended = helper.stderr(Stdio::piped()).output()?;
     let failure = || format!("{}: {}", ended.status, String::from_utf8_lossy(&ended.stderr).trim());
     if ended.status.success() { Ok(()) } else { Err(io::Error::other(failure())) }
 }
 
-fn update(record: &TaskRecord) -> io::Result<()> {
-    let Some(lock) = record.lock()? else { return Ok(()) };
-    record.finish_update(&lock, |output| write_update(record, output))
+fn save_again(Suspended { record, uid, number, .. }: &Suspended) -> io::Result<()> {
+    // On the disk, an update beyond its user's share would take the space of others until it is refused.
+    let mut output = File::from(memfd_create("update", MemfdFlags::CLOEXEC)?);
+    record.open_update()?.map_or(Ok(0), |mut earlier| io::copy(&mut earlier, &mut output))?;
+    run(reading_helper("update", record, Some(output.try_clone()?))?)?;
+    record.store_update(*number, output, |bytes| check_checkpoint_size(record, *uid, bytes))
 }
-
-fn write_update(record: &TaskRecord, output: &File) -> io::Result<()> {
-    let (launch, checkpoint) = (record.read_launch()?, record.open_checkpoint()?);
-    let checkpoint_bytes = checkpoint.metadata()?.len();
-    run(helper_command("update", &launch)
-        .arg("--existed")
-        .arg(record.existed_list())
-        .stdin(checkpoint)
-        .stdout(output.try_clone()?))?;
-    match output.metadata()?.len() {
-        0 => Ok(()),
-        bytes => check_checkpoint_size(record, launch.owner.uid, checkpoint_bytes + bytes),
-    }
-}
-
-const UPDATE_FAILURE: &str = "cannot save its temporary files again";
 
 /// Marks in the run directory that an agent has started in this boot.
 const STARTED_FILE: &str = "temporary-files-kept";

@@ -33,13 +33,15 @@ pub(super) enum Obstacle {
     Replaced(&'static str),
     #[error("it is gone, and was {0}")]
     Gone(&'static str),
-    #[error("only a part of it was saved, because the rest was too large, unreadable or another user's")]
+    #[error(
+        "only a part of it, or an older state, was saved; the rest was too large, unreadable or another user's"
+    )]
     Partial,
     #[error(
         "the program is reading it; the same names remain, but a position from telldir(3) is now invalid"
     )]
     OtherPositions,
-    #[error("it is as last saved, and a power cut or a failed shutdown may have lost a later change")]
+    #[error("it is as last saved, and the reboot may have lost a later change")]
     Outdated,
     #[error("it has been deleted, perhaps by a cleaner")]
     Deleted,

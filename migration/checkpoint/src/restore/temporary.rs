@@ -10,13 +10,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Read};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use machine::exit::error_chain;
 use machine::user_files::PathFd;
-use rustix::fs::{FallocateFlags, OFlags, fallocate};
+use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use super::RestoreError;
@@ -24,7 +24,7 @@ use super::doubts::Obstacle;
 use super::files::file_error;
 use super::journal_file::{find_journal, open_journal};
 use crate::description::{Boot, Description, Guess, Origin, SavedPath, TemporaryEntry, TemporaryItem};
-use crate::file::CheckpointFile;
+use crate::file::{CheckpointFile, overwrite};
 use crate::fingerprint::modified;
 use crate::ownership::is_own;
 pub(super) use deleted::copy_deleted;
@@ -172,14 +172,6 @@ fn with_journal<T>(change: impl FnOnce(&mut Journal) -> T) -> io::Result<T> {
         let _ = overwrite(&file, &updated);
     }
     Ok(result)
-}
-
-/// Replaces a file's content, unless there is no space for it. A partial write would lose the earlier records too.
-fn overwrite(file: &fs::File, bytes: &[u8]) -> io::Result<()> {
-    match fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes.len() as u64) {
-        Err(error @ rustix::io::Errno::NOSPC) => Err(error.into()),
-        _ => file.write_all_at(bytes, 0).and_then(|()| file.set_len(bytes.len() as u64)),
-    }
 }
 
 pub(crate) fn earlier_restores(root: &PathFd, origin: &Origin) -> EarlierRestores {

@@ -99,8 +99,8 @@ pub fn refuse(link: &Link, error: &dyn std::error::Error) -> io::Result<()> {
     link.send(&Report::Failed { is_refusal: true, why: vec![error_chain(error)] }, None)
 }
 
-/// Becomes `user`, and fills `output` with an [update](CheckpointFile::apply_update) of their checkpoint. It holds the last one, if
-/// any, and is left empty if no new one is needed.
+/// Becomes `user`, and fills `output` with an [update](CheckpointFile::apply_update) of their checkpoint. It holds the last boot's, if
+/// any, and is left empty if nothing has changed since.
 ///
 /// # Errors
 /// Fails if the checkpoint is damaged, or the update cannot be made.
@@ -110,18 +110,17 @@ pub fn write_update(
     existed: Option<&File>,
     user: &Credentials,
 ) -> io::Result<()> {
-    let replaces = output.metadata()?.len() > 0;
     let tree = read_as_user(checkpoint, output, existed, user)?.description;
     output.set_len(0)?;
     let entries = update::read_again(&tree)?;
-    if replaces || entries != tree.temporary {
+    if !compare::are_same(&entries, &tree.temporary) {
         file::finish(output, 0, &file::encode(&entries).ok_or(io::ErrorKind::FileTooLarge)?)?;
     }
     Ok(())
 }
 
 /// Becomes `user`, creates the temporary files of their suspended job that a reboot has deleted, and keeps cleaners from deleting
-/// them. `update` is the last update of the checkpoint, or empty. It keeps the [list](CheckpointFile::read_existed_list) `existed`.
+/// them. `update` is the last boot's update, or empty. It keeps the [list](CheckpointFile::read_existed_list) `existed`.
 ///
 /// # Errors
 /// Fails if the checkpoint is damaged, or an entry or the list cannot be written.
@@ -149,12 +148,7 @@ pub fn compare_temporary_files(
     existed: Option<&File>,
     user: &Credentials,
 ) -> io::Result<Comparison> {
-    let mut tree = read_as_user(checkpoint, update, existed, user)?.description;
-    // A restore in this boot ignores the update, but one after a power cut uses it.
-    if tree.origin.is_this_boot() && update.metadata()?.len() > 0 {
-        tree.temporary = file::read_update(update).map_err(io::Error::other)?;
-    }
-    Ok(compare::compare(&tree))
+    compare::compare(&read_as_user(checkpoint, update, existed, user)?.description)
 }
 
 fn read_as_user(

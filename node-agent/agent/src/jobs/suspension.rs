@@ -85,8 +85,7 @@ impl Jobs {
 
     /// Starts saving the temporary files of the tasks that were suspended earlier, as they are now.
     pub(crate) fn update_temporary_files(&self) -> JoinHandle<()> {
-        self.change_watcher.stop();
-        jobs::temporary_files::start_updates(&self.records_dir, self.shutdown_unix_ms.unwrap_or(u64::MAX))
+        self.change_watcher.start_last_updates(self.shutdown_unix_ms.unwrap_or(u64::MAX))
     }
 
     pub(crate) fn is_shutting_down(&self) -> bool {

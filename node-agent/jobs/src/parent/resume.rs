@@ -30,7 +30,7 @@ use super::spawn::{RunningProgram, enter_cgroup, pipe_owned_by, register_outputs
 use super::suspend::{REASON_CHARS_MAX, transfer_timeout};
 use crate::launch::Launch;
 use crate::limits;
-use crate::record::{RecordLock, StartedProcess, TaskRecord};
+use crate::record::{Mark, RecordLock, StartedProcess, TaskRecord};
 use crate::script::AttemptScript;
 
 /// Why an attempt has not been resumed. No process of it is left.
@@ -169,7 +169,7 @@ impl Resumption<'_> {
             update,
             existed,
             recreated,
-            has_failed_update: self.record.has_unfinished_update() || self.record.has_lost_a_change(),
+            is_outdated: self.record.has_mark(Mark::Outdated),
         };
         let (restorer, _) = self.fork(kept, move |parent| {
             let restored =
@@ -223,7 +223,7 @@ struct SavedFiles {
     update: Option<File>,
     existed: Option<File>,
     recreated: Option<File>,
-    has_failed_update: bool,
+    is_outdated: bool,
 }
 
 impl SavedFiles {
@@ -232,7 +232,7 @@ impl SavedFiles {
         self.update.iter().try_for_each(|update| checkpoint.apply_update(update))?;
         self.existed.iter().for_each(|list| checkpoint.read_existed_list(list));
         checkpoint.recreated_list = self.recreated;
-        if self.has_failed_update {
+        if self.is_outdated {
             checkpoint.note_failed_update();
         }
         // The restore reports what fails here. If it is refused, the list must have the entries that it would have created.

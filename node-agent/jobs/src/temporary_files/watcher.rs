@@ -1,66 +1,81 @@
 //! Saves the temporary files of suspended tasks again when they change.
 //!
-//! A power cut leaves only their saved state, in which a lock may still be taken. A change is noted on the disk first, so that
-//! the restore asks if the power fails before the new state is saved.
+//! A power cut leaves only their saved state, in which a lock may still be taken. So a task is [behind](Mark::Behind) from a change
+//! until the new state is saved, and while it is not watched. If the boot ends then, the restore asks first.
 
 use std::cmp::Reverse;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::io;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
+use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
 use checkpoint::save::helper::Comparison;
 use itertools::Itertools;
 use parking_lot::Mutex;
 
-use super::{UPDATE_FAILURE, reading_helper, warn, write_update};
-use crate::record::TaskRecord;
+use super::{
+    Suspended, boot, for_each_user, list_suspended, mark_unwatched, reading_helper, save_again, warn,
+};
+use crate::record::{Mark, TaskRecord};
 
-/// Compares the temporary files of a node's suspended tasks with their saved state.
+/// Compares the temporary files of a node's suspended tasks with their saved state, until it is dropped.
 #[derive(Debug)]
 pub struct ChangeWatcher(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    is_stopped: AtomicBool,
+    records_dir: PathBuf,
     state: Mutex<State>,
+    /// Locked while a mark is cleared, so that none is cleared after the watcher's end.
+    phase: Mutex<Phase>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Watching,
+    /// The last updates have begun, and the boot ends soon after the watcher.
+    ShuttingDown,
+    Ended,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The directory of the records, until it has been listed. The queue may be unknown after the agent's start.
-    unlisted: Option<PathBuf>,
+    /// Whether the records have been listed. The queue may be unknown after the agent's start.
+    has_listed: bool,
     /// The suspended tasks, by the directories of their records.
     tasks: HashMap<PathBuf, Watched>,
-    /// The users whose last round has not ended. A user can stall the helper, as with a FUSE server.
-    busy_users: HashSet<u32>,
-    /// Until when each user's changes are only noted, because saving the last ones has taken long.
-    costly_until: HashMap<u32, Instant>,
+    /// Each is locked during the work for its user, who can stall the helper, as with a FUSE server.
+    users: HashMap<u32, Arc<Mutex<Saving>>>,
 }
 
 #[derive(Clone, Debug)]
 struct Watched {
-    record: TaskRecord,
-    uid: u32,
-    suspension: u32,
-    suspended_unix_ms: u64,
-    /// Whether it has no files, or counts as changed for good.
-    is_settled: bool,
+    task: Suspended,
+    has_no_files: bool,
+}
+
+#[derive(Debug, Default)]
+struct Saving {
+    /// Until when a user's changes are only marked, because saving the last ones has taken long.
+    costly_until: Option<Instant>,
 }
 
 impl ChangeWatcher {
     /// Seconds between two calls of [`ChangeWatcher::start_round`].
     pub const INTERVAL_S: u64 = 10;
 
-    /// Creates a watcher for the tasks in the directory of records.
+    /// Creates a watcher for the tasks in the directory of records. None may be resumed before this.
     #[must_use]
     pub fn new(records_dir: PathBuf) -> ChangeWatcher {
-        let state = State { unlisted: Some(records_dir), ..State::default() };
-        ChangeWatcher(Arc::new(Shared { is_stopped: AtomicBool::new(false), state: Mutex::new(state) }))
+        boot::begin(&records_dir);
+        ChangeWatcher(Arc::new(Shared {
+            records_dir,
+            state: Mutex::default(),
+            phase: Mutex::new(Phase::Watching),
+        }))
     }
 
     /// Starts a comparison in the background. `candidates` has the tasks that may have been suspended since the last one.
@@ -68,133 +83,154 @@ impl ChangeWatcher {
         let shared = Arc::clone(&self.0);
         // If no thread can be started, the next round tries again.
         let _ = thread::Builder::new().spawn(move || {
-            let due = shared.state.lock().take_due(candidates);
-            for (uid, tasks) in due {
-                let own = Arc::clone(&shared);
-                if thread::Builder::new().spawn(move || own.serve_user(uid, &tasks)).is_err() {
-                    shared.state.lock().busy_users.remove(&uid);
+            for_each_user(shared.list_due(candidates), |uid, tasks| {
+                match shared.saving_of(uid).try_lock() {
+                    Some(mut saving) => shared.save_changed(&shared.mark_changed(tasks), &mut saving),
+                    // The last round is still under way.
+                    None => shared.stop_watching(tasks),
                 }
-            }
+            });
         });
     }
 
-    /// Notes no further change, because a shutdown is about to save the files again.
-    pub fn stop(&self) {
-        self.0.is_stopped.store(true, Ordering::Relaxed);
+    /// Returns the thread that saves all tasks again. Those that this shutdown has suspended are compared first, so that they are
+    /// not held if no time or space is left.
+    #[must_use]
+    pub fn start_last_updates(&self, shutdown_unix_ms: u64) -> JoinHandle<()> {
+        *self.0.phase.lock() = Phase::ShuttingDown;
+        let (shared, all) = (Arc::clone(&self.0), list_suspended(&self.0.records_dir));
+        let is_earlier = move |task: &Suspended| task.unix_ms < shutdown_unix_ms;
+        // All are marked first, because the agent may exit before any is done.
+        for task in all.iter().filter(|task| is_earlier(task)) {
+            report(task, MARK_FAILURE, task.record.set_mark(Mark::Behind, true));
+        }
+        thread::spawn(move || {
+            for_each_user(all, |uid, tasks| {
+                let saving = shared.saving_of(uid);
+                let _saving = saving.lock();
+                for task in
+                    tasks.iter().filter(|task| is_earlier(task) || !shared.mark(task, compare(&task.record)))
+                {
+                    report(task, UPDATE_FAILURE, shared.save(task));
+                }
+            });
+        })
     }
 }
 
-impl State {
-    /// Returns the tasks to compare for each user, the newest first, and marks those users as busy.
-    fn take_due(&mut self, candidates: Vec<TaskRecord>) -> HashMap<u32, Vec<Watched>> {
-        let listed = self.unlisted.take().into_iter().flat_map(|dir| TaskRecord::list(&dir));
-        let known = self.tasks.values().map(|task| task.record.clone());
-        let records = listed.map(|(_, record)| record).chain(known).chain(candidates);
-        let describe = |record: TaskRecord| {
-            let ((uid, _), suspended) = (record.checkpoint_usage()?, record.suspended().ok()??);
-            let earlier = self.tasks.get(record.dir()).filter(|task| task.suspension == suspended.number);
-            Some(Watched {
-                is_settled: earlier.is_some_and(|task| task.is_settled),
-                suspension: suspended.number,
-                suspended_unix_ms: suspended.usage.ended_unix_ms,
-                uid,
-                record,
-            })
-        };
-        let suspended = records.unique_by(|record| record.dir().to_owned()).filter_map(describe);
-        self.tasks = suspended.map(|task| (task.record.dir().to_owned(), task)).collect();
-        let due = self.tasks.values().filter(|task| !task.is_settled && !self.busy_users.contains(&task.uid));
-        let due = due.cloned().sorted_by_key(|task| Reverse(task.suspended_unix_ms));
-        let by_user = due.into_group_map_by(|task| task.uid);
-        self.busy_users.extend(by_user.keys());
-        by_user
+impl Drop for ChangeWatcher {
+    fn drop(&mut self) {
+        if std::mem::replace(&mut *self.0.phase.lock(), Phase::Ended) == Phase::Watching {
+            mark_unwatched(&self.0.records_dir);
+        }
     }
 }
 
 impl Shared {
-    fn serve_user(&self, uid: u32, tasks: &[Watched]) {
-        let changed = self.note_changes(tasks);
-        let started = Instant::now();
-        if !changed.is_empty()
-            && self.state.lock().costly_until.get(&uid).is_none_or(|until| *until <= started)
-        {
-            for task in changed.iter().take_while(|_| started.elapsed().as_secs() < SAVING_TIME_MAX_S) {
-                self.refresh(task);
-            }
-            self.state
-                .lock()
-                .costly_until
-                .insert(uid, Instant::now() + started.elapsed() * SAVING_COST_DIVISOR);
+    /// Returns the tasks to compare, the newest first.
+    fn list_due(&self, mut candidates: Vec<TaskRecord>) -> Vec<Suspended> {
+        let mut state = self.state.lock();
+        if !std::mem::replace(&mut state.has_listed, true) {
+            candidates.extend(TaskRecord::list(&self.records_dir).into_iter().map(|(_, record)| record));
         }
-        self.state.lock().busy_users.remove(&uid);
+        let known = state.tasks.values().map(|known| known.task.record.clone());
+        let records = known.chain(candidates).unique_by(|record| record.dir().to_owned());
+        let watch = |task: Suspended| {
+            let earlier = state.tasks.get(task.record.dir()).filter(|known| known.task.number == task.number);
+            let has_no_files = earlier.is_some_and(|known| known.has_no_files);
+            (task.record.dir().to_owned(), Watched { task, has_no_files })
+        };
+        state.tasks = records.filter_map(Suspended::of).map(watch).collect();
+        let is_due = |known: &&Watched| !known.has_no_files || known.task.record.has_mark(Mark::Behind);
+        let due = state.tasks.values().filter(is_due).map(|known| known.task.clone());
+        due.sorted_by_key(|task| Reverse(task.unix_ms)).collect()
     }
 
-    /// Returns the tasks whose files are to be saved again.
-    fn note_changes<'a>(&self, tasks: &'a [Watched]) -> Vec<&'a Watched> {
-        let (mut changed, mut count, mut bytes) = (Vec::new(), 0, 0);
-        for task in tasks {
-            // Its files need not be read until they are saved.
-            let comparison =
-                if task.record.has_new_change() { Ok(Comparison::Changed) } else { compare(&task.record) };
-            if self.is_stopped.load(Ordering::Relaxed) {
-                return Vec::new();
+    fn saving_of(&self, uid: u32) -> Arc<Mutex<Saving>> {
+        Arc::clone(self.state.lock().users.entry(uid).or_default())
+    }
+
+    /// Returns those of a user's tasks whose files are to be saved again.
+    fn mark_changed<'a>(&self, tasks: &'a [Suspended]) -> Vec<&'a Suspended> {
+        let (mut changed, mut count, mut files, mut bytes) = (Vec::new(), 0, 0, 0);
+        for (index, task) in tasks.iter().enumerate() {
+            let comparison = compare(&task.record);
+            count += usize::from(comparison.entries > 0);
+            (files, bytes) = (files + comparison.files, bytes + comparison.bytes);
+            if count > WATCHED_TASKS_MAX || files > Comparison::FILES_MAX || bytes > WATCHED_BYTES_MAX {
+                self.stop_watching(&tasks[index..]);
+                break;
             }
-            let noted = comparison.and_then(|comparison| {
-                count += usize::from(comparison != Comparison::NoFiles);
-                bytes += if let Comparison::Same(read_bytes) = comparison { read_bytes } else { 0 };
-                let is_watched = count <= WATCHED_TASKS_MAX && bytes <= WATCHED_BYTES_MAX;
-                match comparison {
-                    Comparison::NoFiles => self.settle(task),
-                    _ if !is_watched => {
-                        task.record.note_change(task.suspension).map(|()| self.settle(task))?
-                    }
-                    Comparison::Same(_) => {}
-                    Comparison::Changed => {
-                        task.record.note_change(task.suspension).map(|()| changed.push(task))?
-                    }
-                }
-                Ok(())
-            });
-            noted
-                .unwrap_or_else(|error| report(task, "cannot check its temporary files for changes", &error));
+            changed.extend((!self.mark(task, comparison)).then_some(task));
+            if let Some(known) = self.state.lock().tasks.get_mut(task.record.dir()) {
+                known.has_no_files = comparison.entries == 0 && known.task.number == task.number;
+            }
         }
         changed
     }
 
-    fn refresh(&self, task: &Watched) {
-        let refreshed = task.record.refresh_update(task.suspension, |output| {
-            // A shutdown that begins later removes the file.
-            let is_stopped = self.is_stopped.load(Ordering::Relaxed);
-            if is_stopped { Err(io::ErrorKind::NotFound.into()) } else { write_update(&task.record, output) }
-        });
-        // The change stays noted, and a later round tries again.
-        if let Err(error) = refreshed {
-            tracing::debug!(%error, "{}: {UPDATE_FAILURE}", task.record.dir().display());
+    /// Marks the task according to the comparison, and returns whether it is current.
+    fn mark(&self, task: &Suspended, Comparison { is_same, .. }: Comparison) -> bool {
+        let marked =
+            if is_same { self.mark_current(task) } else { task.record.set_mark_durably(Mark::Behind) };
+        report(task, MARK_FAILURE, marked);
+        is_same
+    }
+
+    /// Marks tasks that a round cannot compare, unless that would undo the last updates.
+    fn stop_watching(&self, tasks: &[Suspended]) {
+        for task in tasks.iter().take_while(|_| *self.phase.lock() == Phase::Watching) {
+            report(task, MARK_FAILURE, task.record.set_mark_durably(Mark::Behind));
         }
     }
 
-    fn settle(&self, task: &Watched) {
-        if let Some(known) = self.state.lock().tasks.get_mut(task.record.dir()) {
-            known.is_settled |= known.suspension == task.suspension;
+    fn save_changed(&self, changed: &[&Suspended], saving: &mut Saving) {
+        let started = Instant::now();
+        if changed.is_empty() || saving.costly_until.is_some_and(|until| started < until) {
+            return;
         }
+        for task in changed.iter().take_while(|_| started.elapsed().as_secs() < SAVING_TIME_MAX_S) {
+            // The task stays marked, and a later round tries again.
+            if let Err(error) = self.save(task) {
+                tracing::debug!(%error, "{}: {UPDATE_FAILURE}", task.record.dir().display());
+            }
+        }
+        saving.costly_until = Some(Instant::now() + started.elapsed() * SAVING_COST_DIVISOR);
+    }
+
+    fn save(&self, task: &Suspended) -> io::Result<()> {
+        save_again(task).and_then(|()| self.mark_current(task))
+    }
+
+    fn mark_current(&self, task: &Suspended) -> io::Result<()> {
+        let phase = self.phase.lock();
+        let cleared =
+            if *phase == Phase::Ended { None } else { task.record.set_mark(Mark::Behind, false)? };
+        drop(phase);
+        cleared.map_or(Ok(()), |checkpoint| checkpoint.sync_all())
     }
 }
 
 /// Logs an error, unless the task has only been resumed or removed.
-fn report(task: &Watched, failure: &str, error: &io::Error) {
-    if error.kind() != io::ErrorKind::NotFound {
-        warn(&task.record, failure, error);
+fn report<T>(task: &Suspended, failure: &str, result: io::Result<T>) {
+    if let Some(error) = result.err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
+        warn(&task.record, failure, &error);
     }
 }
 
 /// Whatever a helper cannot compare counts as changed.
-fn compare(record: &TaskRecord) -> io::Result<Comparison> {
-    let Some(mut helper) = reading_helper("compare", record)? else { return Ok(Comparison::NoFiles) };
-    let report = helper.stderr(Stdio::piped()).output()?.stderr;
-    Ok(serde_json::from_slice(&report).unwrap_or(Comparison::Changed))
+fn compare(record: &TaskRecord) -> Comparison {
+    let compared = || -> io::Result<Comparison> {
+        let helper = reading_helper("compare", record, record.open_latest_update()?);
+        Ok(serde_json::from_slice(&helper?.stderr(Stdio::piped()).output()?.stderr)?)
+    };
+    compared().unwrap_or(Comparison { entries: 1, ..Comparison::default() })
 }
 
-/// Maximum number of one user's tasks that are compared in each round, and size of their files. Those of older ones count as changed.
+const MARK_FAILURE: &str = "cannot note whether its temporary files have changed";
+const UPDATE_FAILURE: &str = "cannot save its temporary files again";
+
+/// Maximum number of one user's tasks that are compared in each round, and size of their files.
 const WATCHED_TASKS_MAX: usize = 100;
 const WATCHED_BYTES_MAX: usize = 128 << 20;
 

@@ -13,8 +13,9 @@ use machine::units::to_usize;
 use rustix::fs::OFlags;
 
 use super::item::find;
-use super::{Journal, Lacking, Obstacle, RestoreError, file_error, overwrite};
+use super::{Journal, Lacking, Obstacle, RestoreError, file_error};
 use crate::description::{Description, Origin, SavedPath, TemporaryEntry, TemporaryItem};
+use crate::file::overwrite;
 use crate::ownership::is_own;
 use crate::restore::JOURNAL_PREFIX;
 

@@ -198,7 +198,7 @@ pub(super) fn roots_directories(top: &PathFd) -> impl Iterator<Item = (PathBuf, 
 
 /// Iterates over this user's files at and below an entry, parents first, with their paths relative to `top`. Each is opened
 /// below its checked directory, so no link is followed, whatever other users rename meanwhile.
-fn walk<'a>(
+pub(super) fn walk<'a>(
     top: &'a PathFd,
     name: &OsStr,
 ) -> impl Iterator<Item = io::Result<(PathBuf, Rc<PathFd>)>> + use<'a> {

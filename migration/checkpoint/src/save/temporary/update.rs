@@ -132,13 +132,14 @@ impl Update<'_> {
                 };
             }
         }
+        // No restore asks about such a guess, so its older files must not come back.
+        if saved.guess == Some(Guess::Unlikely) {
+            return with_items(saved, Vec::new());
+        }
         // The restore asks before the tree gets these older files.
         let items = saved.items.iter().filter(|item| open(item).is_some());
         let items = items.map(|item| TemporaryItem { is_deleted: false, ..item.clone() }).collect();
-        TemporaryEntry {
-            lacks_listed_files: saved.guess != Some(Guess::Unlikely),
-            ..with_items(saved, items)
-        }
+        TemporaryEntry { lacks_listed_files: true, ..with_items(saved, items) }
     }
 }
 
@@ -153,9 +154,11 @@ fn with_items(saved: &TemporaryEntry, items: Vec<TemporaryItem>) -> TemporaryEnt
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::os::unix::fs::PermissionsExt;
 
     use super::*;
     use crate::description::Origin;
+    use crate::save::temporary::compare::{Comparison, compare};
 
     /// Returns a tree of this boot with the entry `work`, whose first update reads all of it.
     fn suspended(root: &Path) -> Description {
@@ -192,6 +195,52 @@ mod tests {
         std::os::unix::fs::symlink(root.path(), path("link")).unwrap();
         fs::write(path("file"), "").unwrap();
         assert_eq!(deleted(&read_again(&tree).unwrap()[0]), ["work/gone", "work/gone/lock"]);
+    }
+
+    #[test]
+    fn a_comparison_sees_each_change_that_an_update_saves() {
+        type Change = fn(&Path);
+        let changes: [(Change, bool); 6] = [
+            (|_| {}, true),
+            (|file| fs::remove_file(file).unwrap(), false),
+            (|file| fs::write(file.with_file_name("new"), "").unwrap(), false),
+            (|file| fs::File::create(file).unwrap().set_len(40 << 20).unwrap(), false),
+            (|file| fs::set_permissions(file, fs::Permissions::from_mode(0o400)).unwrap(), false),
+            (rewrite_unseen, false),
+        ];
+        for guess in [None, Some(Guess::Unlikely)] {
+            for (index, (change, is_same)) in changes.into_iter().enumerate() {
+                let root = tempfile::tempdir().unwrap();
+                fs::create_dir(root.path().join("work")).unwrap();
+                fs::write(root.path().join("work/file"), "old").unwrap();
+                let mut tree = suspended(root.path());
+                tree.temporary[0].guess = guess;
+                tree.temporary[0].is_named = guess.is_none();
+                change(&root.path().join("work/file"));
+                assert_eq!(compare(&tree).unwrap().is_same, is_same, "{guess:?} {index}");
+                tree.temporary = read_again(&tree).unwrap();
+                assert!(compare(&tree).unwrap().is_same, "{guess:?} {index}");
+            }
+        }
+    }
+
+    fn rewrite_unseen(path: &Path) {
+        let time = fs::metadata(path).unwrap().modified().unwrap();
+        fs::write(path, "new").unwrap();
+        fs::File::open(path).unwrap().set_modified(time).unwrap();
+    }
+
+    #[test]
+    fn too_many_files_are_not_compared() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join("work")).unwrap();
+        let mut tree = suspended(root.path());
+        for number in 0..Comparison::FILES_MAX + 5 {
+            fs::File::create(root.path().join(format!("work/{number}"))).unwrap();
+        }
+        tree.temporary = read_again(&tree).unwrap();
+        let Comparison { is_same, files, .. } = compare(&tree).unwrap();
+        assert_eq!((is_same, files), (false, Comparison::FILES_MAX + 1));
     }
 
     #[test]
