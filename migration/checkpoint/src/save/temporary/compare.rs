@@ -19,7 +19,7 @@ pub struct Comparison {
     pub entries: usize,
     /// The number of files at and below them. Beyond [`Comparison::FILES_MAX`], none is compared.
     pub files: usize,
-    /// The size of the saved files.
+    /// The size of the files that are saved, or would be.
     pub bytes: usize,
 }
 
@@ -37,11 +37,15 @@ pub(in crate::save) fn compare(tree: &Description) -> io::Result<Comparison> {
             files += walk(&directory, name).take(Comparison::FILES_MAX + 1 - files).count();
         }
     }
+    let found = (files <= Comparison::FILES_MAX).then(|| read_again(tree)).transpose()?;
+    let size = |entries: &Vec<TemporaryEntry>| -> usize {
+        entries.iter().flat_map(|entry| &entry.items).map(|item| item.content.len()).sum()
+    };
     Ok(Comparison {
-        is_same: files <= Comparison::FILES_MAX && are_same(&read_again(tree)?, &tree.temporary),
+        is_same: found.as_ref().is_some_and(|found| are_same(found, &tree.temporary)),
         entries: tree.temporary.len(),
         files,
-        bytes: tree.temporary.iter().flat_map(|entry| &entry.items).map(|item| item.content.len()).sum(),
+        bytes: size(&tree.temporary).max(found.as_ref().map_or(0, size)),
     })
 }
 

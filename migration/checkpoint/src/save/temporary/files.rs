@@ -261,11 +261,32 @@ fn bytes_of(items: &[TemporaryItem]) -> u64 {
 /// Reads an entry and all below it, except sockets, checkpoints, the files of other users, and those that neither are
 /// wanted nor have a wanted directory above them. Fails if that exceeds the budget.
 pub(super) fn read_items(
+    place: (&Path, &PathFd),
+    name: &OsStr,
+    is_wanted: &dyn Fn(&PathFd) -> bool,
+    budget: &mut Budget,
+    linked: &mut LinkedFiles,
+) -> io::Result<Vec<TemporaryItem>> {
+    list_items(place, name, is_wanted, budget, linked, u64::MAX)
+}
+
+/// Returns whether [`read_items`] would succeed, without the cost of reading the files.
+pub(super) fn can_read_items(
+    place: (&Path, &PathFd),
+    name: &OsStr,
+    is_wanted: &dyn Fn(&PathFd) -> bool,
+    mut budget: Budget,
+) -> bool {
+    list_items(place, name, is_wanted, &mut budget, &mut LinkedFiles::new(), 0).is_ok()
+}
+
+fn list_items(
     (path, directory): (&Path, &PathFd),
     name: &OsStr,
     is_wanted: &dyn Fn(&PathFd) -> bool,
     budget: &mut Budget,
     linked: &mut LinkedFiles,
+    content_bytes_max: u64,
 ) -> io::Result<Vec<TemporaryItem>> {
     let (mut items, mut paths_by_inode, mut whole) = (Vec::new(), HashMap::new(), HashSet::new());
     for found in walk(directory, name) {
@@ -290,7 +311,7 @@ pub(super) fn read_items(
                     continue;
                 }
                 budget.bytes = budget.bytes.checked_sub(metadata.len()).ok_or(io::ErrorKind::FileTooLarge)?;
-                opened.take(metadata.len()).read_to_end(&mut content)?;
+                opened.take(metadata.len().min(content_bytes_max)).read_to_end(&mut content)?;
             }
             FileType::Symlink => content = file.link_target()?.into_os_string().into_vec(),
             FileType::Directory | FileType::Fifo => {}

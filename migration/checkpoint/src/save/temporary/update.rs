@@ -9,7 +9,7 @@ use std::path::Path;
 use machine::runs::FileId;
 use machine::user_files::PathFd;
 
-use super::files::{Budget, LinkedFiles, Period, connect_twins, read_items};
+use super::files::{Budget, LinkedFiles, Period, can_read_items, connect_twins, read_items};
 use super::is_incomplete;
 use crate::description::{Description, Guess, TemporaryEntry, TemporaryItem};
 use crate::restore::{may_be_cleaned, undo_reboot};
@@ -102,24 +102,30 @@ impl Update<'_> {
         place @ (_, directory): (&Path, &PathFd),
         name: &OsStr,
     ) -> TemporaryEntry {
-        let id = |file: &PathFd| FileId::of_link(file.proc_fd_path()).filter(|_| !file.metadata().is_dir());
+        let id = |file: &PathFd| FileId::of_link(file.proc_fd_path());
         let open = |item: &TemporaryItem| directory.open_beneath(item.path.as_path()).ok();
         let ids: HashSet<FileId> = saved.items.iter().filter_map(|item| id(&open(item)?)).collect();
-        let is_saved = |file: &PathFd| id(file).is_some_and(|id| ids.contains(&id));
+        let has_saved_path = |file: &PathFd| id(file).is_some_and(|id| ids.contains(&id));
+        let is_saved = |file: &PathFd| !file.metadata().is_dir() && has_saved_path(file);
         let origin = &self.tree.origin;
         let [life, suspension] =
             [origin.started_unix_ms, origin.unix_ms].map(|ms| Period::since(ms, directory));
-        let is_current = |file: &PathFd| {
-            !saved.is_partial
-                || is_saved(file)
-                || !file.metadata().is_dir() && suspension.has_changed(file.metadata())
+        // The files in a directory that has been moved keep their times.
+        let is_new = |file: &PathFd| {
+            let found = file.metadata();
+            suspension.has_changed(found)
+                && (!found.is_dir() || !has_saved_path(file) || suspension.may_be_touched(found))
         };
+        let is_current = |file: &PathFd| !saved.is_partial || is_saved(file) || is_new(file);
         for (is_wanted, omits_new_files) in
             [(&is_current as &dyn Fn(&PathFd) -> bool, false), (&is_saved, true)]
         {
             let mut rest = self.budget;
             rest.give_back(present_items(saved));
-            if let Ok(items) = read_items(place, name, is_wanted, &mut rest, &mut self.linked) {
+            // Otherwise each of many entries could cost a read of the whole budget.
+            if can_read_items(place, name, is_wanted, rest)
+                && let Ok(items) = read_items(place, name, is_wanted, &mut rest, &mut self.linked)
+            {
                 self.budget = rest;
                 let entry = TemporaryEntry {
                     is_partial: saved.is_partial || omits_new_files,
@@ -222,6 +228,30 @@ mod tests {
                 assert!(compare(&tree).unwrap().is_same, "{guess:?} {index}");
             }
         }
+    }
+
+    #[test]
+    fn a_renamed_directory_in_a_partial_entry_keeps_its_files() {
+        let root = tempfile::tempdir().unwrap();
+        let path = |name| root.path().join("work").join(name);
+        fs::create_dir_all(path("in")).unwrap();
+        fs::write(path("in/used"), "1").unwrap();
+        let mut tree = suspended(root.path());
+        tree.temporary[0].is_partial = true;
+        // A period begins up to two seconds before its time.
+        let written_ms = machine::clock::unix_ms();
+        tree.origin.unix_ms = written_ms + 2000;
+        while machine::clock::unix_ms() < (written_ms / 1000 + 1) * 1000 + 50 {
+            std::thread::sleep(std::time::Duration::from_millis(10));
+        }
+        fs::rename(path("in"), path("out")).unwrap();
+        fs::write(path("out/done"), "").unwrap();
+        let items = read_again(&tree).unwrap().remove(0).items;
+        assert!(
+            items
+                .iter()
+                .any(|item| item.path.as_path() == Path::new("work/out/used") && item.content == b"1")
+        );
     }
 
     fn rewrite_unseen(path: &Path) {
