@@ -1,6 +1,7 @@
 //! `homing suspend` and `resume`, `drain --suspend`, and preemption.
 
 use cluster_tests::lab::{Lab, User};
+use cluster_tests::support::wait_for;
 
 use super::{assert_fails, attempt};
 use crate::workers::observe::{job, wait_timeout, wait_until};
@@ -181,6 +182,27 @@ pub(super) fn with_changed_input() {
     assert_fails(shell, &format!("homing resume {waiting}"), 0, "resumed job");
     assert_eq!((shell.wait(waiting), shell.run(&format!("homing logs {waiting}"))), (0, "first".into()));
     an_array_is_refused_as_a_whole(&Shell::new(&lab, "array"));
+}
+
+/// The helper of a suspension waits longer for the agent than a command would.
+pub(super) fn with_a_slow_agent() {
+    let lab = cluster(1, NO_BALANCING);
+    let (shell, node) = (Shell::new(&lab, "slow"), lab.node(1));
+    let id = shell.submit("--cpus 0 -- sh -c 'echo $PPID >parent.pid; exec idle job 1'");
+    let [_, parent] = ["job", "parent"].map(|name| shell.pid(name).to_string());
+    let agent = node.run(&["pgrep", "-of", " agent "]).unwrap().text();
+    let signal = |name, pid| node.run(&["kill", "-s", name, pid]).unwrap();
+    let has_file = |name| node.run(&["test", "-e", &format!("/var/lib/homing/jobs/{id}_0.0/{name}")]).is_ok();
+    signal("STOP", &parent);
+    let _suspending = shell.start(&format!("homing suspend {id}"));
+    wait_until(&lab, "the request", || has_file("suspend"));
+    signal("STOP", &agent);
+    signal("CONT", &parent);
+    wait_for("the helper", || node.run(&["pgrep", "-f", "helper suspend"]).is_ok());
+    assert_fails(&shell, "homing nodes", 5, "did not reply");
+    signal("CONT", &agent);
+    wait_until(&lab, "the outcome", || has_file("suspended") || has_file("not-suspended"));
+    assert!(has_file("suspended"));
 }
 
 /// The second task's restore waits at a FIFO until the first has been refused.

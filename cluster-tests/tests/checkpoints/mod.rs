@@ -64,6 +64,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         .on_namespaces("what_a_job_restores_ends_with_it", in_job::ends_with_it)
         .on_namespaces("a_job_is_suspended_and_resumed", jobs::by_its_owner)
         .on_namespaces("resume_reports_a_job_that_cannot_be_restored", jobs::with_changed_input)
+        .on_namespaces("a_suspension_waits_for_a_slow_agent", jobs::with_a_slow_agent)
         .on_namespaces("a_job_is_suspended_for_a_drain_and_for_a_higher_priority", jobs::by_the_cluster)
         .on_namespaces("a_pool_continues_after_orderly_reboots", reboots::orderly)
         .on_namespaces("a_power_cut_during_a_suspension_gives_native_output_or_75", reboots::power_cuts)

@@ -273,8 +273,13 @@ fn when_possible(
     let (started_at, mut pause) = (Instant::now(), RETRY_PAUSE_MIN);
     let mut deadline = started_at + OBSTACLE_TIMEOUT;
     loop {
-        let tried = match agent.bring_home(&tree::list_own(order, user)?) {
-            Ok(Whereabouts::Home) => freeze(),
+        let (pids, asked_at) = (tree::list_own(order, user)?, Instant::now());
+        let tried = match agent.bring_home(&pids) {
+            Ok(Whereabouts::Home) => {
+                // A busy agent must not use up the time for further tries.
+                deadline += asked_at.elapsed();
+                freeze()
+            }
             Ok(Whereabouts::Coming) => {
                 (deadline, pause) = (
                     started_at + HOMECOMING_TIMEOUT.min(started_at.elapsed() + OBSTACLE_TIMEOUT),

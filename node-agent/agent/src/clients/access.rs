@@ -181,9 +181,9 @@ pub(crate) fn check_unprivileged(
     Err(Failure::new(ExitCode::NotAllowed, summary, reason).with_advice(hint))
 }
 
-/// Returns the process if it can be a checkpoint helper. Only such a one has root's real ID, which bounds the number of their requests.
-pub(crate) fn find_helper(pid: u32) -> Option<Process> {
-    procfs::process(pid).filter(|helper| helper.uids[0] == 0)
+/// Returns whether a client can be a checkpoint helper. Only such a one has root's real ID, which bounds the number of their requests.
+pub(crate) fn may_be_helper(pid: u32) -> bool {
+    procfs::real_uid(pid).is_ok_and(|uid| uid == 0)
 }
 
 #[cfg(test)]

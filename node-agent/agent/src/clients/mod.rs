@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use transport::frame::{Reader, Writer};
 
 use crate::{AgentError, Event};
-use access::{Caller, find_helper, load_caller};
+use access::{Caller, load_caller, may_be_helper};
 use client_process::ClientProcess;
 use pacer::ListingPacer;
 
@@ -67,8 +67,12 @@ pub(super) async fn serve(listener: UnixListener, events: mpsc::Sender<Event>) {
         };
         let Ok(owner) = client_credentials(&stream, &credentials) else { continue };
         let client = ClientProcess::from_stream(&stream, credentials.pid());
-        let as_helper =
-            || client.pid().and_then(find_helper).and_then(|_| client_limits.claim_for_helper(owner.uid));
+        let as_helper = || {
+            client
+                .pid()
+                .filter(|pid| may_be_helper(*pid))
+                .and_then(|_| client_limits.claim_for_helper(owner.uid))
+        };
         if let Some(claim) = client_limits.claim(owner.uid).or_else(as_helper) {
             let (events, pacer) = (events.clone(), Arc::clone(&pacer));
             tokio::spawn(async move {

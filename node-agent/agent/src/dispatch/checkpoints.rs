@@ -17,7 +17,7 @@ use protocol::control::Sharing;
 use tokio::process::{Child, Command};
 
 use crate::Agent;
-use crate::clients::access::{Caller, find_helper};
+use crate::clients::access::{Caller, may_be_helper};
 use crate::event::{ReplySender, reply_later, send_response};
 use crate::programs::temporary_files::TreeQuery;
 
@@ -86,11 +86,7 @@ impl Agent {
         pids: &[u32],
         reply: ReplySender,
     ) -> Result<(), Failure> {
-        let helper = caller
-            .pid
-            .and_then(find_helper)
-            .filter(|_| pids.len() <= PROCESSES_MAX)
-            .ok_or_else(only_helpers)?;
+        let helper = find_helper(caller).filter(|_| pids.len() <= PROCESSES_MAX).ok_or_else(only_helpers)?;
         self.record_homecomings();
         let mut processes = Vec::new();
         for pid in pids {
@@ -134,7 +130,7 @@ impl Agent {
         started_unix_ms: u64,
         reply: ReplySender,
     ) -> Result<(), Failure> {
-        let helper = caller.pid.and_then(find_helper).ok_or_else(only_helpers)?;
+        let helper = find_helper(caller).ok_or_else(only_helpers)?;
         let key = |process: &Process| (process.pid, process.start_ticks);
         let program = self.programs.find_process(pid, caller, &self.peers)?;
         // A restore opens the entries of its checkpoint again, as the command or below the job's parent.
@@ -182,6 +178,10 @@ impl Agent {
             format!("process {pid} must come home with {needed} of memory, and {available} are available");
         Err(Failure::new(ExitCode::Refused, WHAT, why))
     }
+}
+
+fn find_helper(caller: Caller) -> Option<Process> {
+    caller.pid.filter(|pid| may_be_helper(*pid)).and_then(procfs::process)
 }
 
 fn only_helpers() -> Failure {

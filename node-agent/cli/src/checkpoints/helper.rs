@@ -74,7 +74,10 @@ impl LocalAgent<'_> {
     fn request(&self, request: &Request) -> Result<Response, Failure> {
         let socket = self.0.agent_socket();
         block_on(async {
-            Client::connect_within(&socket, TURN_TIMEOUT).await?.request(request, |_, _| {}).await
+            Client::connect_within(&socket, TURN_TIMEOUT, GREETING_TIMEOUT)
+                .await?
+                .request(request, |_, _| {})
+                .await
         })?
     }
 }
@@ -101,3 +104,6 @@ impl Agent for LocalAgent<'_> {
 
 /// How long a helper waits for a connection. A shutdown starts one for each task at once, and loses those that give up.
 const TURN_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Those helpers can also starve the agent. This is as long as a shutdown can take.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(80);

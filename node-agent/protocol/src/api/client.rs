@@ -39,18 +39,22 @@ impl Client {
     /// # Errors
     /// `NoAgent` if no agent replies, `Version` if the agent has an unknown protocol version.
     pub async fn connect(socket: &Path) -> Result<Client, Failure> {
-        Client::connect_within(socket, AGENT_BUSY_TIMEOUT).await
+        Client::connect_within(socket, AGENT_BUSY_TIMEOUT, GREETING_TIMEOUT).await
     }
 
-    /// Like [`Client::connect`], but waits this long while the agent has too many clients.
+    /// Like [`Client::connect`], but waits these times while the agent has too many clients, and for its greeting.
     ///
     /// # Errors
     /// Fails like [`Client::connect`].
-    pub async fn connect_within(socket: &Path, busy_timeout: Duration) -> Result<Client, Failure> {
+    pub async fn connect_within(
+        socket: &Path,
+        busy_timeout: Duration,
+        greeting_timeout: Duration,
+    ) -> Result<Client, Failure> {
         let started = Instant::now();
         let mut offered = Encoding::MessagePack;
         loop {
-            match Client::handshake(socket, offered).await? {
+            match Client::handshake(socket, offered, greeting_timeout).await? {
                 Some(client) if client.encoding == offered => return Ok(client),
                 // An agent of an earlier release announces its version and disconnects, so offer that version next.
                 Some(client) => offered = client.encoding,
@@ -67,7 +71,11 @@ impl Client {
 
     /// Connects and exchanges greetings. Returns `None` if the agent closes the connection without a greeting, as it
     /// does when it is overloaded. No request has been sent at that point.
-    async fn handshake(socket: &Path, offered: Encoding) -> Result<Option<Client>, Failure> {
+    async fn handshake(
+        socket: &Path,
+        offered: Encoding,
+        greeting_timeout: Duration,
+    ) -> Result<Option<Client>, Failure> {
         let stream = UnixStream::connect(socket).await.map_err(|error| no_agent_failure(socket, &error))?;
         let agent = stream.peer_cred().map_err(|error| connection_failure(socket, error))?;
         // Root would send its environment to that user, and act on the paths in the replies.
@@ -91,8 +99,8 @@ impl Client {
         if client.writer.send(&Greeting::for_encoding(offered), &[]).await.is_err() {
             return Ok(None);
         }
-        let Ok(received) = timeout(GREETING_TIMEOUT, client.reader.recv::<Greeting>()).await else {
-            let why = format!("the agent did not reply within {} s", GREETING_TIMEOUT.as_secs());
+        let Ok(received) = timeout(greeting_timeout, client.reader.recv::<Greeting>()).await else {
+            let why = format!("the agent did not reply within {} s", greeting_timeout.as_secs());
             // The kernel accepts connections for an agent that exists but does not run. A second agent could not start.
             let pid =
                 agent_pid.filter(|pid| *pid > 0).map_or_else(|| "PID".to_owned(), |pid| pid.to_string());
