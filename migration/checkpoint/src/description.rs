@@ -381,6 +381,9 @@ pub(crate) struct TemporaryItem {
     /// Whether it was deleted between the checkpoint and the update that holds it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_deleted: bool,
+    /// The inode of a directory of which only some files are saved. It tells an update whether another has taken its place.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) partial_inode: Option<u64>,
     /// The bytes of a file, or the target of a symbolic link.
     #[serde(with = "transport::wire::bytes")]
     pub(crate) content: Vec<u8>,

@@ -14,6 +14,7 @@ fn work(root: &Path, files: &[(&str, i64)]) -> [TemporaryEntry; 1] {
             original: None,
             twin: None,
             is_deleted: false,
+            partial_inode: None,
             attributes: Vec::new(),
             content,
         }

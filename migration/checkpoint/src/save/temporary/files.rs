@@ -324,6 +324,7 @@ fn list_items(
         items.push(TemporaryItem {
             twin: None,
             is_deleted: false,
+            partial_inode: (!is_taken).then(|| metadata.ino()),
             attributes: read_attributes(&file, budget)?,
             path: relative.into(),
             mode: metadata.mode(),

@@ -4,6 +4,7 @@
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use machine::runs::FileId;
@@ -104,18 +105,18 @@ impl Update<'_> {
     ) -> TemporaryEntry {
         let id = |file: &PathFd| FileId::of_link(file.proc_fd_path());
         let open = |item: &TemporaryItem| directory.open_beneath(item.path.as_path()).ok();
-        let ids: HashSet<FileId> = saved.items.iter().filter_map(|item| id(&open(item)?)).collect();
-        let has_saved_path = |file: &PathFd| id(file).is_some_and(|id| ids.contains(&id));
-        let is_saved = |file: &PathFd| !file.metadata().is_dir() && has_saved_path(file);
+        let open_same = |item: &TemporaryItem| {
+            open(item)
+                .filter(|file| !file.metadata().is_dir() || item.partial_inode == Some(file.metadata().ino()))
+        };
+        let ids: HashSet<FileId> = saved.items.iter().filter_map(|item| id(&open_same(item)?)).collect();
+        let is_known = |file: &PathFd| id(file).is_some_and(|id| ids.contains(&id));
+        let is_saved = |file: &PathFd| !file.metadata().is_dir() && is_known(file);
         let origin = &self.tree.origin;
         let [life, suspension] =
             [origin.started_unix_ms, origin.unix_ms].map(|ms| Period::since(ms, directory));
-        // The files in a directory that has been moved keep their times.
-        let is_new = |file: &PathFd| {
-            let found = file.metadata();
-            suspension.has_changed(found)
-                && (!found.is_dir() || !has_saved_path(file) || suspension.may_be_touched(found))
-        };
+        // Any other directory is taken whole, because the files in one that has been moved keep their times.
+        let is_new = |file: &PathFd| suspension.has_changed(file.metadata()) && !is_known(file);
         let is_current = |file: &PathFd| !saved.is_partial || is_saved(file) || is_new(file);
         for (is_wanted, omits_new_files) in
             [(&is_current as &dyn Fn(&PathFd) -> bool, false), (&is_saved, true)]
@@ -231,27 +232,34 @@ mod tests {
     }
 
     #[test]
-    fn a_renamed_directory_in_a_partial_entry_keeps_its_files() {
+    fn a_partial_entry_takes_the_directories_that_are_moved_in_it() {
         let root = tempfile::tempdir().unwrap();
-        let path = |name| root.path().join("work").join(name);
-        fs::create_dir_all(path("in")).unwrap();
-        fs::write(path("in/used"), "1").unwrap();
+        let path = |name: &str| root.path().join("work").join(name);
+        for name in ["in", "next", "kept"] {
+            fs::create_dir_all(path(name)).unwrap();
+            fs::write(path(name).join(name), "").unwrap();
+        }
         let mut tree = suspended(root.path());
-        tree.temporary[0].is_partial = true;
+        let place = (root.path(), &PathFd::locate(root.path()).unwrap());
+        let items =
+            read_items(place, "work".as_ref(), &|_| false, &mut Budget::default(), &mut LinkedFiles::new());
+        tree.temporary[0] =
+            TemporaryEntry { is_partial: true, ..with_items(&tree.temporary[0], items.unwrap()) };
         // A period begins up to two seconds before its time.
         let written_ms = machine::clock::unix_ms();
         tree.origin.unix_ms = written_ms + 2000;
         while machine::clock::unix_ms() < (written_ms / 1000 + 1) * 1000 + 50 {
             std::thread::sleep(std::time::Duration::from_millis(10));
         }
-        fs::rename(path("in"), path("out")).unwrap();
-        fs::write(path("out/done"), "").unwrap();
+        fs::rename(path("in"), path("old")).unwrap();
+        fs::rename(path("next"), path("in")).unwrap();
+        fs::write(path("in/done"), "").unwrap();
+        fs::set_permissions(path("kept"), fs::Permissions::from_mode(0o700)).unwrap();
         let items = read_again(&tree).unwrap().remove(0).items;
-        assert!(
-            items
-                .iter()
-                .any(|item| item.path.as_path() == Path::new("work/out/used") && item.content == b"1")
-        );
+        let mut files: Vec<_> =
+            items.iter().filter(|it| !it.is_directory()).map(|it| it.path.to_string()).collect();
+        files.sort();
+        assert_eq!(files, ["work/in/done", "work/in/next", "work/old/in"]);
     }
 
     fn rewrite_unseen(path: &Path) {
