@@ -22,6 +22,10 @@ impl Lab {
     pub fn power_off(&self, number: usize) -> Result<(), LabError> {
         let node = self.node(number);
         let (init, disk) = (node.init_pid(), self.saved_disk_path(node));
+        // Otherwise the files that were deleted since the last boot would come back.
+        if disk.exists() {
+            fs::remove_dir_all(&disk).map_err(LabError::Directory)?;
+        }
         fs::create_dir_all(&disk).map_err(LabError::Directory)?;
         copy(node, node.host_path(PERSISTENT_DIR), &disk)?;
         kill(init);
