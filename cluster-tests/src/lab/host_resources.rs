@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use machine::procfs;
 use serde::{Deserialize, Serialize};
 
 use super::node::ExecMethod;
@@ -15,6 +16,8 @@ use super::{Lab, LabError, containers, process};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct HostResources {
     pid_namespaces: BTreeSet<PathBuf>,
+    /// Another lab can reuse the number of a namespace, but none of its processes is older than this.
+    recorded_ticks: u64,
     interface: String,
     /// The next lab reuses the interface's name at once, but the kernel does not reuse its index.
     interface_index: Option<u32>,
@@ -35,6 +38,7 @@ impl HostResources {
         let names = containers.chain(lab.image.iter().map(|image| image.name()));
         Ok(HostResources {
             pid_namespaces: lab.nodes.iter().map(namespace).collect::<Result<_, _>>()?,
+            recorded_ticks: procfs::now_ticks(),
             interface: lab.uplink.interface().to_owned(),
             interface_index: interface_index(lab.uplink.interface()),
             engine_names: names.map(str::to_owned).collect(),
@@ -45,11 +49,14 @@ impl HostResources {
     /// Lists the resources that currently exist on the host, one per line.
     #[must_use]
     pub fn existing(&self) -> Vec<String> {
-        let in_lab = |pid: &u32| {
-            process::pid_namespace(*pid).is_ok_and(|namespace| self.pid_namespaces.contains(&namespace))
+        let members_of = |namespace: &PathBuf| {
+            let is_member = |pid: &u32| process::pid_namespace(*pid).is_ok_and(|found| found == *namespace);
+            let members: Vec<u32> = process::all_processes().into_iter().filter(is_member).collect();
+            let is_old =
+                |pid: &u32| procfs::start_ticks(*pid).is_ok_and(|ticks| ticks <= self.recorded_ticks);
+            if members.iter().any(is_old) { members } else { Vec::new() }
         };
-        let processes =
-            process::all_processes().into_iter().filter(in_lab).map(|pid| format!("process {pid}"));
+        let processes = self.pid_namespaces.iter().flat_map(members_of).map(|pid| format!("process {pid}"));
         let links = interface_index(&self.interface).filter(|index| Some(*index) == self.interface_index);
         let links = links.map(|_| format!("interface {}", self.interface));
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
