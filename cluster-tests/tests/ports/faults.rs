@@ -14,6 +14,18 @@ use crate::ports::helpers::{
 };
 
 pub(crate) fn unsupported_messages_reset_the_connection_and_are_logged() {
+    assert_each_resets(&[
+        ("socket.send_fds(c, [b'x'], [os.open('/etc/passwd', 0)])", "a file was passed with SCM_RIGHTS"),
+        ("socket.send_fds(c, [b'x'], [os.open('/dev/fd/%d' % os.pipe()[0], os.O_PATH)])", "pipe:["),
+    ]);
+}
+
+pub(crate) fn out_of_band_data_resets_the_connection() {
+    assert_each_resets(&[("c.send(b'xy', socket.MSG_OOB)", "out-of-band")]);
+}
+
+/// Runs each statement on a connection, and expects a reset with that event.
+fn assert_each_resets(cases: &[(&str, &str)]) {
     let lab = lab(2);
     for_both(|_| {
         let sink = own("sink");
@@ -22,11 +34,7 @@ pub(crate) fn unsupported_messages_reset_the_connection_and_are_logged() {
         );
         let _server = python(lab.node(1), &listen);
         await_port(lab.node(2), &sink);
-        for (statement, expected_event) in [
-            ("socket.send_fds(c, [b'x'], [os.open('/etc/passwd', 0)])", "a file was passed with SCM_RIGHTS"),
-            ("socket.send_fds(c, [b'x'], [os.open('/dev/fd/%d' % os.pipe()[0], os.O_PATH)])", "pipe:["),
-            ("c.send(b'xy', socket.MSG_OOB)", "out-of-band"),
-        ] {
+        for (statement, expected_event) in cases {
             let client =
                 format!("c = socket.socket(socket.AF_UNIX); c.connect('$P/{sink}'); {statement}; c.recv(1)");
             let (_, text) = finish(python(lab.node(2), &client));

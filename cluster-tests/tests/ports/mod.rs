@@ -132,6 +132,10 @@ pub(crate) fn add_tests(mut tests: Tests) -> Tests {
             faults::unsupported_messages_reset_the_connection_and_are_logged,
         )
         .on_namespaces(
+            "out_of_band_data_resets_the_connection",
+            faults::out_of_band_data_resets_the_connection,
+        )
+        .on_namespaces(
             "a_passed_connection_bypasses_the_node_that_passed_it",
             faults::a_passed_connection_bypasses_the_node_that_passed_it,
         )
