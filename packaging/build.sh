@@ -58,7 +58,7 @@ stage() {
     local root=$1 prefix=$2 zsh_functions=$3 unit
     install -D -m 755 "$work/homing" "$root/bin/homing"
     for unit in homing homing-guests homing-temporary-files; do
-        sed "s|^ExecStart=/usr/local/bin/|ExecStart=$prefix/bin/|" "$source/node-agent/$unit.service" |
+        sed "/^Exec/s|=/usr/local/bin/|=$prefix/bin/|" "$source/node-agent/$unit.service" |
             write "$root/lib/systemd/system/$unit.service"
     done
     write "$root/lib/systemd/logind.conf.d/homing.conf" <"$source/packaging/logind.conf"

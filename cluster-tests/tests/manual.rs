@@ -86,7 +86,7 @@ fn the_documented_limits_match_the_code() {
         format!("| job and task IDs of one command | {} |", TASK_IDS.max),
         format!("| description of a job | {} KiB |", SPEC_BYTES_MAX >> 10),
         format!(
-            "| a tenth of the disk less their suspended jobs, from {} MiB to {} GiB |",
+            "| a tenth of the disk less their suspended jobs, from {} MiB to {} GiB, and at most",
             USER_QUOTA_BYTES_MIN >> 20,
             USER_QUOTA_BYTES_MAX >> 30
         ),

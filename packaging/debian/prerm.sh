@@ -80,6 +80,7 @@ if has_processes 'warden|job-parent'; then
 fi
 terminate relay
 if has_systemd; then
+    systemctl stop homing-temporary-files.service || true
     # The unit refuses `stop`. It has no guest processes any more.
     if systemctl --quiet is-active homing-guests.service; then
         systemctl kill homing-guests.service

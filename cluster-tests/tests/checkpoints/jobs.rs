@@ -3,7 +3,7 @@
 use cluster_tests::lab::{Lab, User};
 use cluster_tests::support::wait_for;
 
-use super::{assert_fails, attempt};
+use super::{assert_fails, attempt, has_file};
 use crate::workers::observe::{job, wait_timeout, wait_until};
 use crate::workers::shell::{NO_BALANCING, ONE_CORE, Shell, cluster, succeeded};
 
@@ -192,17 +192,19 @@ pub(super) fn with_a_slow_agent() {
     let [_, parent] = ["job", "parent"].map(|name| shell.pid(name).to_string());
     let agent = node.run(&["pgrep", "-of", " agent "]).unwrap().text();
     let signal = |name, pid| node.run(&["kill", "-s", name, pid]).unwrap();
-    let has_file = |name| node.run(&["test", "-e", &format!("/var/lib/homing/jobs/{id}_0.0/{name}")]).is_ok();
+
     signal("STOP", &parent);
     let _suspending = shell.start(&format!("homing suspend {id}"));
-    wait_until(&lab, "the request", || has_file("suspend"));
+    wait_until(&lab, "the request", || has_file(&lab, &id, "suspend"));
     signal("STOP", &agent);
     signal("CONT", &parent);
     wait_for("the helper", || node.run(&["pgrep", "-f", "helper suspend"]).is_ok());
     assert_fails(&shell, "homing nodes", 5, "did not reply");
     signal("CONT", &agent);
-    wait_until(&lab, "the outcome", || has_file("suspended") || has_file("not-suspended"));
-    assert!(has_file("suspended"));
+    wait_until(&lab, "the outcome", || {
+        has_file(&lab, &id, "suspended") || has_file(&lab, &id, "not-suspended")
+    });
+    assert!(has_file(&lab, &id, "suspended"));
 }
 
 /// The second task's restore waits at a FIFO until the first has been refused.

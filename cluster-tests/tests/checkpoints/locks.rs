@@ -1,16 +1,19 @@
 //! Locks in `/tmp` that are released while their jobs are suspended.
 
-use cluster_tests::lab::{Lab, RunningProgram, User};
+use cluster_tests::lab::{Lab, User};
 
-use super::reboots::{reboot, reboot_with, shut_down, stop_agent};
-use super::{assert_fails, assert_fails_as, run_as};
+use super::reboots::{reboot, reboot_with, shut_down};
+use super::temporary::wait_until_aged;
+use super::{assert_fails, assert_fails_as, has_file, record_file, run_as};
 use crate::workers::observe::{wait_timeout, wait_until};
-use crate::workers::shell::{NO_BALANCING, Shell, cluster};
+use crate::workers::shell::{NO_BALANCING, Shell, cluster, succeeded};
 
 pub(super) fn through_reboots() {
     let mut lab = cluster(1, NO_BALANCING);
     let shell = Shell::on_disk(&lab, "locks");
     shell.run("sh -ec 'cd /tmp; mkdir shared; touch shared/log shared/lock before.lock kept.lock'");
+    // Otherwise every job may have made this directory.
+    wait_until_aged(&shell, "/tmp/shared/lock");
     let [opener, sharer, before, state, kept] = [
         ("opener", "exec 3</tmp/shared/log; PAUSE; ls /tmp/shared"),
         ("sharer", ": </tmp/shared/lock; PAUSE; ls /tmp/shared"),
@@ -19,35 +22,20 @@ pub(super) fn through_reboots() {
         ("kept", ": </tmp/kept.lock; PAUSE; ls /tmp/kept.lock"),
     ]
     .map(|(name, script)| suspend(User::Worker, &shell, name, script));
-    let theirs = suspend(User::Colleague, &shell, "theirs", "echo >/tmp/theirs; PAUSE; :");
-    run_as(User::Colleague, &shell, "rm /tmp/theirs");
 
     // The directory comes back for one job, with its lock. The other lock stays released.
     shell.run("rm -r /tmp/shared /tmp/before.lock");
     assert_fails(&shell, &format!("homing resume {opener}"), 6, "/tmp/shared (it was deleted or renamed");
-    wait_until(&lab, "the first change to be saved", || update_inode(&lab, &before).is_some());
     shut_down(&lab);
     reboot(&mut lab);
 
-    // A user's locked journal stalls their resumption and so the shutdown, but not the saving of another user's change.
-    let shell = Shell::on_disk(&lab, "locks");
-    let holder = lock_journal(&shell);
-    let _resuming = shell.start(&format!("homing resume {opener}"));
-    wait_until(&lab, "the restore to wait", || shell.run("cat /proc/locks").contains("->"));
-    std::thread::scope(|scope| {
-        scope.spawn(|| shut_down(&lab));
-        save_change(User::Colleague, &shell, &theirs, "echo >/tmp/theirs");
-        lab.node(1).run(&["pgrep", "-f", " agent "]).unwrap();
-        holder.finish(wait_timeout()).unwrap();
-    });
-    reboot(&mut lab);
-
-    // A change before a power cut keeps the file's size and time. An orderly reboot follows, which must not hide it.
+    // This change keeps the file's size and time.
     let change = "touch -r /tmp/state time; echo new >/tmp/state; touch -r time /tmp/state";
-    save_change(User::Worker, &Shell::on_disk(&lab, "locks"), &state, change);
-    reboot(&mut lab);
-    shut_down(&lab);
-    reboot(&mut lab);
+    run_as(User::Worker, &Shell::on_disk(&lab, "locks"), change);
+    for _ in 0..2 {
+        shut_down(&lab);
+        reboot(&mut lab);
+    }
 
     let shell = Shell::on_disk(&lab, "locks");
     shell.stop();
@@ -59,68 +47,109 @@ pub(super) fn through_reboots() {
     }
 }
 
-/// A release that is not saved holds each job of that user, because the lock comes back for all of them.
-pub(super) fn without_an_update() {
+/// A release that may not have been saved holds each job of that user, because the lock comes back for all of them.
+pub(super) fn without_a_final_save() {
     let mut lab = cluster(1, NO_BALANCING);
-    for name in ["cut", "shutdown", "stop"] {
+    for name in ["cut", "crash", "restart", "unwritable", "program", "writer"] {
         let shell = Shell::on_disk(&lab, name);
-        let script = format!(": </tmp/{name}; PAUSE; ls /tmp/{name}");
-        shell.run(&format!("touch /tmp/{name}"));
-        let [unsaved, other] = ["unsaved", "other"].map(|name| suspend(User::Worker, &shell, name, &script));
+        let (script, release) =
+            (format!(": </tmp/{name}/lock; PAUSE; ls /tmp/{name}"), format!("rm /tmp/{name}/lock"));
+        let mode = if name == "writer" { 777 } else { 755 };
+        run_as(User::Worker, &shell, &format!("mkdir -m {mode} /tmp/{name}; touch /tmp/{name}/lock"));
+        let [other, unsaved] = ["other", "unsaved"].map(|name| suspend(User::Worker, &shell, name, &script));
         let theirs =
             suspend(User::Colleague, &shell, "theirs", "echo 1 >/tmp/theirs; PAUSE; cat /tmp/theirs");
         let obstacle = record_file(&unsaved, "temporary-files.next");
-        lab.node(1).run(&["mkdir", &obstacle]).unwrap();
-        shell.run(&format!("rm /tmp/{name}"));
+        // The user whose program outlives the agent, as one that init terminates last.
+        let last =
+            [("program", User::Worker), ("writer", User::Colleague)].into_iter().find(|it| it.0 == name);
+        let last = last.map(|(_, user)| {
+            let program = shell.start_as(user, &format!("sh -c 'echo $$ >last.pid; cat; {release}'"));
+            shell.pid("last");
+            program
+        });
         match name {
-            "cut" => wait_until(&lab, "the change to be marked for one job and saved for the other", || {
-                is_behind(&lab, &unsaved) && update_inode(&lab, &other).is_some() && !is_behind(&lab, &other)
-            }),
-            "shutdown" => shut_down(&lab),
-            _ => stop_agent(&lab, "TERM"),
+            "cut" => {}
+            "crash" => lab.node(1).kill_agent(),
+            "restart" => {
+                shut_down(&lab);
+                lab.node(1).start_agent().unwrap();
+            }
+            "unwritable" => _ = lab.node(1).run(&["mkdir", &obstacle]).unwrap(),
+            _ => shut_down(&lab),
         }
-        reboot_with(&mut lab, |lab| _ = lab.node(1).run(&["rmdir", &obstacle]).unwrap());
+        match last {
+            Some(program) => _ = succeeded(&program.finish(wait_timeout()).unwrap()),
+            None => _ = shell.run(&release),
+        }
+        if name == "unwritable" {
+            shut_down(&lab);
+        }
+        reboot_with(&mut lab, |lab| _ = lab.node(1).run(&["rm", "-df", &obstacle]).unwrap());
 
         let shell = Shell::on_disk(&lab, name);
         shell.stop();
         for id in [unsaved, other] {
             let reason = format!("/tmp/{name} (it is as last saved");
             assert_fails(&shell, &format!("homing resume {id}"), 6, &reason);
-            assert_eq!(finish(User::Worker, &shell, &id), format!("/tmp/{name}"));
+            assert_eq!(finish(User::Worker, &shell, &id), "lock", "{name}");
         }
-        if name == "stop" {
+        if !["unwritable", "program"].contains(&name) {
             assert_fails_as(User::Colleague, &shell, &format!("homing resume {theirs}"), 6, "as last saved");
         }
         assert_eq!(finish(User::Colleague, &shell, &theirs), "1");
+        // The next jobs could take it for one of their own.
+        shell.run(&format!("rm -r /tmp/{name}"));
     }
 }
 
-/// A change is saved if it is made while no agent runs, or while a shutdown waits after its last update.
-pub(super) fn around_the_agents_end() {
+/// The shutdown's last command saves what has changed since the agent's exit, although it is stalled for another user.
+pub(super) fn after_the_agents_end() {
     let mut lab = cluster(1, NO_BALANCING);
     let shell = Shell::on_disk(&lab, "end");
     let id = suspend(User::Worker, &shell, "job", "echo 0 >/tmp/state; PAUSE; cat /tmp/state");
-    let slow = suspend(User::Colleague, &shell, "slow", "PAUSE; :");
-    stop_agent(&lab, "TERM");
-    shell.run("sh -c 'echo 1 >/tmp/state'");
-    lab.node(1).start_agent().unwrap();
-    wait_until(&lab, "the change to be saved", || {
-        update_inode(&lab, &id).is_some() && !is_behind(&lab, &id) && !is_behind(&lab, &slow)
-    });
+    let slow = suspend(User::Colleague, &shell, "slow", "echo 1 >/tmp/slow; PAUSE; cat /tmp/slow");
+    assert_fails_as(User::Root, &shell, "homing save-temporary-files", 6, "the agent is still running");
+    run_as(User::Root, &shell, "homing restore-temporary-files");
+    shut_down(&lab);
+    assert!(!is_final(&lab, &id));
+    shell.run("sh -c 'echo 2 >/tmp/state'");
 
-    // The other user's update, or a comparison before it, waits for a writer of this FIFO.
-    let fifo = record_file(&slow, "temporary-files.latest");
+    // The other user's update waits for a writer of this FIFO, and is then damaged.
+    let fifo = record_file(&slow, "temporary-files");
     lab.node(1).run(&["mkfifo", &fifo]).unwrap();
-    std::thread::scope(|scope| {
-        scope.spawn(|| shut_down(&lab));
-        wait_until(&lab, "the last updates", || is_behind(&lab, &slow) && !is_behind(&lab, &id));
-        save_change(User::Worker, &shell, &id, "echo 2 >/tmp/state");
-        lab.node(1).run(&["sh", "-c", "exec 3>$0; rm -f $0", &fifo]).unwrap();
-    });
+    let saving = shell.start_as(User::Root, "homing save-temporary-files");
+    wait_until(&lab, "the final save", || is_final(&lab, &id));
+    lab.node(1).run(&["sh", "-c", "echo damaged >$0; rm $0", &fifo]).unwrap();
+    saving.finish(wait_timeout()).unwrap();
     reboot(&mut lab);
     let shell = Shell::on_disk(&lab, "end");
     shell.stop();
     assert_eq!(finish(User::Worker, &shell, &id), "2");
+    assert_fails_as(User::Colleague, &shell, &format!("homing resume {slow}"), 6, "as last saved");
+    assert_eq!(finish(User::Colleague, &shell, &slow), "1");
+}
+
+/// Root's services hold none of root's jobs, but a task that could not be suspended does.
+pub(super) fn of_root() {
+    let mut lab = cluster(1, NO_BALANCING);
+    for has_task in [false, true] {
+        let name = format!("root-{has_task}");
+        let shell = Shell::on_disk(&lab, &name);
+        let id = suspend(User::Root, &shell, "job", "echo 1 >/tmp/roots; PAUSE; cat /tmp/roots");
+        if has_task {
+            run_as(User::Root, &shell, "homing submit --cpus 0 -- flock lock idle unsaved 1");
+            shell.pid("unsaved");
+        }
+        shut_down(&lab);
+        reboot(&mut lab);
+        let shell = Shell::on_disk(&lab, &name);
+        shell.stop();
+        if has_task {
+            assert_fails_as(User::Root, &shell, &format!("homing resume {id}"), 6, "as last saved");
+        }
+        assert_eq!(finish(User::Root, &shell, &id), "1");
+    }
 }
 
 /// A lock is released after a shutdown has suspended its job, while the agent waits for another one. The user's commands take
@@ -141,21 +170,17 @@ pub(super) fn during_a_shutdown() {
         scope.spawn(|| shut_down(&lab));
         wait_until(&lab, "the suspension", || has_file(&lab, &id, "suspended"));
         shell.run("rm /tmp/lock");
+        let waits = ["-f", "homing wai[t]"];
+        lab.node(1).run(&[&["pkill"][..], &waits].concat()).unwrap();
+        wait_until(&lab, "the commands to end", || {
+            lab.node(1).run(&[&["pgrep"][..], &waits].concat()).is_err()
+        });
         lab.node(1).run(&["kill", "-CONT", &parent]).unwrap();
     });
     reboot(&mut lab);
     let shell = Shell::on_disk(&lab, "shutdown");
     shell.stop();
     assert_eq!((shell.wait(&id), shell.run(&format!("homing logs {id}"))), (0, "released".into()));
-}
-
-/// Returns the program that makes the user's restores of temporary files wait until it is finished.
-fn lock_journal(shell: &Shell<'_>) -> RunningProgram {
-    let script = "exec flock -F /dev/shm/.homing-restored-$(id -u)-* sh -c 'echo $$ >holder.pid; exec cat'";
-    shell.write("holder", script);
-    let holder = shell.start("sh holder");
-    shell.pid("holder");
-    holder
 }
 
 /// Submits a script, and suspends it at the word `PAUSE`.
@@ -173,25 +198,6 @@ fn finish(user: User, shell: &Shell<'_>, id: &str) -> String {
     run_as(user, shell, &format!("homing resume {id} >&2; homing wait {id} >&2; homing logs {id}"))
 }
 
-fn save_change(user: User, shell: &Shell<'_>, id: &str, change: &str) {
-    let (lab, earlier) = (shell.lab, update_inode(shell.lab, id));
-    run_as(user, shell, change);
-    wait_until(lab, "the change to be saved", || update_inode(lab, id) != earlier && !is_behind(lab, id));
-}
-
-fn record_file(id: &str, name: &str) -> String {
-    format!("/var/lib/homing/jobs/{id}_0.0/{name}")
-}
-
-fn has_file(lab: &Lab, id: &str, name: &str) -> bool {
-    lab.node(1).run(&["test", "-e", &record_file(id, name)]).is_ok()
-}
-
-fn is_behind(lab: &Lab, id: &str) -> bool {
+fn is_final(lab: &Lab, id: &str) -> bool {
     !lab.node(1).run(&["find", &record_file(id, "checkpoint"), "-perm", "-100"]).unwrap().text().is_empty()
-}
-
-fn update_inode(lab: &Lab, id: &str) -> Option<String> {
-    let stat = ["stat", "-c", "%i", &record_file(id, "temporary-files.latest")];
-    lab.node(1).run(&stat).ok().map(|output| output.text())
 }

@@ -58,8 +58,9 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             temporary::of_others,
         )
         .on_namespaces("no_released_lock_comes_back_unreported", locks::through_reboots)
-        .on_namespaces("an_unsaved_change_holds_its_users_jobs", locks::without_an_update)
-        .on_namespaces("changes_around_the_agents_end_are_saved", locks::around_the_agents_end)
+        .on_namespaces("an_unsaved_change_holds_its_users_jobs", locks::without_a_final_save)
+        .on_namespaces("a_change_after_the_agents_end_is_saved", locks::after_the_agents_end)
+        .on_namespaces("only_roots_programs_hold_roots_jobs", locks::of_root)
         .on_namespaces("a_lock_that_is_released_during_a_shutdown_stays_so", locks::during_a_shutdown)
         .on_namespaces("what_a_job_restores_ends_with_it", in_job::ends_with_it)
         .on_namespaces("a_job_is_suspended_and_resumed", jobs::by_its_owner)
@@ -92,6 +93,15 @@ fn assert_fails_as(user: User, shell: &Shell<'_>, line: &str, code: i32, reason:
 #[track_caller]
 fn run_as(user: User, shell: &Shell<'_>, script: &str) -> String {
     succeeded(&shell.start_as(user, &format!("sh -ec '{script}'")).finish(wait_timeout()).unwrap())
+}
+
+/// Returns the path of a file in the record of a job's first attempt.
+fn record_file(id: &str, name: &str) -> String {
+    format!("/var/lib/homing/jobs/{id}_0.0/{name}")
+}
+
+fn has_file(lab: &Lab, id: &str, name: &str) -> bool {
+    lab.node(1).run(&["test", "-e", &record_file(id, name)]).is_ok()
 }
 
 /// Starts a cluster of one node that has the program `pause_at`.

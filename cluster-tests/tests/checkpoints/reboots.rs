@@ -7,10 +7,10 @@ use cluster_tests::lab::machines::{Kernel, Machine};
 use cluster_tests::lab::{Backend, Lab};
 use cluster_tests::support::{Rng, by_tier, repetitions, try_to_migrate_alone, wait_for};
 
-use super::attempt;
 use super::commands::stop;
 use super::jobs::wait_for_state;
 use super::programs::POOL;
+use super::{attempt, has_file};
 use crate::workers::observe::{job, wait_until};
 use crate::workers::programs;
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
@@ -48,10 +48,8 @@ pub(super) fn power_cuts() {
         let shell = Shell::on_disk(&lab, &name);
         let id = submit_pool(&shell);
         wait_until(&lab, "the first result", || !shell.run(&format!("homing logs {id}")).is_empty());
-        let has_checkpoint =
-            || lab.node(1).run(&["test", "-e", &format!("/var/lib/homing/jobs/{id}_0.0/checkpoint")]).is_ok();
         shell.run(&format!("setsid -f homing suspend {id} >/dev/null 2>&1"));
-        wait_for("the suspension to begin", has_checkpoint);
+        wait_for("the suspension to begin", || has_file(&lab, &id, "checkpoint"));
         // The cut comes during the suspension, after it, or during the restore.
         let is_saved = round % 3 == 1;
         if round % 3 > 0 {
@@ -117,12 +115,8 @@ fn submit_pool(shell: &Shell<'_>) -> String {
 
 /// Tells home's agent that the machine is going down, and waits until it has exited.
 pub(super) fn shut_down(lab: &Lab) {
-    stop_agent(lab, "PWR");
-}
-
-pub(super) fn stop_agent(lab: &Lab, signal: &str) {
     let agent = lab.node(1).run(&["pgrep", "-of", " agent "]).unwrap().text();
-    lab.node(1).run(&["kill", "-s", signal, &agent]).unwrap();
+    lab.node(1).run(&["kill", "-PWR", &agent]).unwrap();
     wait_until(lab, "the agent to exit", || lab.node(1).run(&["kill", "-0", &agent]).is_err());
 }
 

@@ -5,7 +5,7 @@ use cluster_tests::support::restart_agents;
 
 use super::commands::stop;
 use super::reboots::{reboot, reboot_with, shut_down};
-use super::{assert_fails, run_as};
+use super::{assert_fails, record_file, run_as};
 use crate::workers::observe::{job, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
@@ -60,6 +60,7 @@ pub(super) fn only_used() {
         run_as(User::Colleague, &shell, &format!("homing {verb} {large}"));
     }
     drop(unrelated);
+    shut_down(&lab);
     reboot_with(&mut lab, |lab| _ = Shell::on_disk(lab, "temporary").run("mkdir -m 755 /tmp/private"));
 
     let shell = Shell::on_disk(&lab, "temporary");
@@ -75,7 +76,7 @@ pub(super) fn only_used() {
     for (name, has_stage) in [("busy", false), ("child", true)] {
         let id = id_of(name);
         shell.run(&format!("sh -ec 'homing resume {id}; homing suspend {id}'"));
-        let search = ["grep", "-q", "/tmp/stage", &format!("/var/lib/homing/jobs/{id}_0.0/checkpoint")];
+        let search = ["grep", "-q", "/tmp/stage", &record_file(id, "checkpoint")];
         assert_eq!(lab.node(1).run(&search).is_ok(), has_stage, "{name}");
     }
     shell.stop();
@@ -105,6 +106,7 @@ pub(super) fn possibly_used() {
     // The second checkpoint must remember that the restored files are guesses.
     for (taken, reported) in [("/tmp/taken", &["/tmp/large", "/tmp/data"][..]), ("/tmp/later", &[])] {
         run_as(User::Root, &Shell::on_disk(&lab, "guessed"), "homing drain --wait --suspend n1");
+        shut_down(&lab);
         reboot_with(&mut lab, |lab| {
             let shell = Shell::on_disk(lab, "guessed");
             run_as(User::Colleague, &shell, &format!(": >{taken}"));
@@ -222,7 +224,7 @@ pub(super) fn of_others() {
 }
 
 /// A file counts as changed or read for up to two seconds.
-fn wait_until_aged(shell: &Shell<'_>, path: &str) {
+pub(super) fn wait_until_aged(shell: &Shell<'_>, path: &str) {
     let find = format!("find {path} ! -newerct '2 seconds ago' ! -newerat '2 seconds ago'");
     wait_until(shell.lab, "the file to age", || !shell.run(&find).is_empty());
 }

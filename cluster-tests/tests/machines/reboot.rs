@@ -47,20 +47,19 @@ pub(crate) fn a_job_survives(home: &SystemdContainer) {
     let run = |script: &str| user(home, &format!("mkdir -p /var/tmp/job; cd /var/tmp/job; {script}"));
     // A task with a memory limit has a scope of its own.
     let jobs = ["", "--mem-limit 200M"].map(|flags| {
-        let script = "echo begun; echo ended >/dev/shm/job-$HOMING_JOB; touch $HOMING_JOB; until [ -e go ]; do sleep 0.1; done
+        let script = "echo begun; echo unchanged >/dev/shm/job-$HOMING_JOB; touch $HOMING_JOB; until [ -e go ]; do sleep 0.1; done
             echo $(cat /dev/shm/job-$HOMING_JOB) in attempt $HOMING_ATTEMPT";
         run(&format!("job=$(homing submit --cpus 0 {flags} -- sh -c '{script}'); until [ -e $job ]; do sleep 0.1; done; echo $job"))
     });
-    // No user's process starts before this unit.
     root(
         home,
-        &format!("echo '{FIRST_USER_UNIT}' >/etc/systemd/system/first.service; systemctl enable first"),
+        &format!("echo '{FIRST_USER_UNIT}' >/etc/systemd/system/first.service; systemctl enable --now first"),
     );
     reboot(home);
     root(home, "systemctl disable first; rm /etc/systemd/system/first.service; systemctl daemon-reload");
     run("touch go");
     for job in jobs {
-        run(&format!("test -e /run/job-{job}"));
+        run(&format!("grep -q ended /run/job-{job}"));
         assert_eq!(run(&format!("homing wait {job}; homing logs {job}")), "begun\nended in attempt 0");
     }
 }
@@ -89,6 +88,13 @@ const PROGRAMS: [(&str, &str); 3] = [
     ("Rscript", include_str!("../../programs/reboot/mclapply.R")),
 ];
 
-/// Notes the temporary files of jobs that exist before the agent starts.
-const FIRST_USER_UNIT: &str = "[Unit]\nBefore=homing.service\n[Service]\nType=oneshot
-ExecStart=find /dev/shm -name job-* -exec cp -t /run {} +\n[Install]\nWantedBy=multi-user.target";
+/// Notes the temporary files of jobs that exist before the agent starts, and changes them after it has exited.
+const FIRST_USER_UNIT: &str = r#"[Unit]
+Before=homing.service
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=find /dev/shm -name job-* -exec cp -t /run {} +
+ExecStop=find /dev/shm -name job-* -exec perl -e "open F, q(+<), $$_ and truncate F, 0 and print F q(ended) for @ARGV" {} +
+[Install]
+WantedBy=multi-user.target"#;

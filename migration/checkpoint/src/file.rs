@@ -56,7 +56,8 @@ pub struct CheckpointFile {
     pub bytes: u64,
     /// The saved tree.
     pub description: Description,
-    pub(crate) lacks_update: bool,
+    /// Whether a boot has ended without a final save of the temporary files. The restore then asks before it uses them.
+    pub may_lack_changes: bool,
     /// Root's list of the deleted temporary files that have come back for any job of the user. The user's journal has them too, but
     /// a cleaner or a reboot deletes that.
     pub recreated_list: Option<File>,
@@ -73,7 +74,14 @@ impl CheckpointFile {
         if description.content_bytes() != content_bytes {
             return Err(FormatError::Damaged("its content has another size than its description gives"));
         }
-        Ok(CheckpointFile { file, version, bytes, description, lacks_update: false, recreated_list: None })
+        Ok(CheckpointFile {
+            file,
+            version,
+            bytes,
+            description,
+            may_lack_changes: false,
+            recreated_list: None,
+        })
     }
 
     /// Takes the temporary files from an update, which has a header, no content, and a list of entries as its description.
@@ -109,11 +117,6 @@ impl CheckpointFile {
         let content = (Boot::current(), self.description.origin.unix_ms, paths);
         let bytes = rmp_serde::to_vec(&content).map_err(io::Error::other)?;
         overwrite(list, &bytes)
-    }
-
-    /// Makes a restore after a reboot ask first, because a boot has ended with a change that no update has saved.
-    pub fn note_failed_update(&mut self) {
-        self.lacks_update = !self.description.origin.is_this_boot();
     }
 
     /// Reads the whole content, and compares it with its digests.
@@ -185,18 +188,11 @@ impl Parts {
     }
 }
 
-/// Returns whether two updates have the same header, which includes a digest of the rest.
-#[must_use]
-pub fn is_same_update(one: &File, other: &File) -> bool {
-    let [one, other] = [one, other].map(|file| {
-        let mut header = [0; 8 * HEADER_WORDS];
-        file.read_exact_at(&mut header, 0).ok().map(|()| header)
-    });
-    one.is_some() && one == other
-}
-
 /// Replaces a file's content, unless there is no space for it. A partial write would lose the earlier records too.
-pub(crate) fn overwrite(file: &File, bytes: &[u8]) -> io::Result<()> {
+///
+/// # Errors
+/// Fails if the disk is full, or the write fails.
+pub fn overwrite(file: &File, bytes: &[u8]) -> io::Result<()> {
     match fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes.len() as u64) {
         Err(error @ rustix::io::Errno::NOSPC) => Err(error.into()),
         _ => file.write_all_at(bytes, 0).and_then(|()| file.set_len(bytes.len() as u64)),

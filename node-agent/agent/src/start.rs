@@ -119,6 +119,7 @@ async fn serve_until_signalled(options: AgentOptions) -> Result<(), AgentError> 
     if let Err(error) = shutdown_mark.remove() {
         tracing::warn!(%error, "cannot remove the mark of the last shutdown, so jobs will end as lost");
     }
+    ::jobs::temporary_files::prepare_for_agent(&options.dirs.jobs_dir());
 
     let (events, queue) = mpsc::channel(QUEUED_EVENTS_MAX);
     if let Some(addr) = options.metrics_addr {

@@ -350,6 +350,9 @@ pub enum Verb {
     /// Create the temporary files of suspended jobs after a reboot; started by homing-temporary-files.service
     #[command(hide = true)]
     RestoreTemporaryFiles,
+    /// Save the temporary files of suspended jobs at the end of a shutdown; started by homing-temporary-files.service
+    #[command(hide = true)]
+    SaveTemporaryFiles,
     /// Enforce the timeouts of calls that were pending when a program came home; started by a warden
     #[command(hide = true, name = migration::back::timeouts::END_WAITS_SUBCOMMAND)]
     EndWaits {

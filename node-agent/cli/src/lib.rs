@@ -217,12 +217,8 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::EndWaits { waits } => migration::back::timeouts::enforce_deadlines(&waits)
             .or_fail("cannot enforce the timeouts of pending system calls"),
         Verb::GuestCgroup => service::hold_guest_cgroup().or_fail("cannot hold the control group for guests"),
-        Verb::RestoreTemporaryFiles => {
-            start_logging(common.verbose, common.quiet);
-            let records = common.dirs().jobs_dir();
-            let listing = std::fs::read_dir(&records).or_fail(format!("cannot read {}", records.display()));
-            listing.map(|_| ::jobs::temporary_files::create_at_boot(&records))
-        }
+        Verb::RestoreTemporaryFiles => checkpoints::temporary_files::restore(common),
+        Verb::SaveTemporaryFiles => checkpoints::temporary_files::save(common),
         Verb::Trial { foreground } => self_test::main(foreground),
         // These verbs report errors to their parent process themselves, because standard error belongs to the parent.
         Verb::NodeInit { spec } => return Ok(init::main(&spec) as u8),

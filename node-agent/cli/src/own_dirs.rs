@@ -29,6 +29,7 @@ pub(super) fn reserve(common: &CommonArgs, verb: &Verb) -> Result<(), Failure> {
             | Verb::Backup(_)
             | Verb::Agent(_)
             | Verb::RestoreTemporaryFiles
+            | Verb::SaveTemporaryFiles
     ) {
         check(&common.state_dir, reserve_directory)?;
     }

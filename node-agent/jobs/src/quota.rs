@@ -159,7 +159,7 @@ impl UserDiskUsage {
 
 /// Returns whether no process of an attempt is running. Descendants that outlive the program still write output, and
 /// `cancel` finds them through the record.
-fn has_no_process(record: &TaskRecord) -> bool {
+pub(crate) fn has_no_process(record: &TaskRecord) -> bool {
     let has_leftovers = || {
         record.status().ok().flatten().is_some_and(|status| status.has_leftovers)
             && matches!(record.read_started_process(), Ok(Some(started)) if tree::has_processes(&started))
@@ -201,17 +201,23 @@ pub(crate) fn check_checkpoint_size(record: &TaskRecord, uid: u32, bytes: u64) -
 
 /// Returns the disk space that all of one user's jobs may use on a disk of this size.
 fn user_share_bytes(disk_bytes: u64) -> u64 {
-    (disk_bytes / 10).max(USER_QUOTA_BYTES_MIN)
+    (disk_bytes / 10).max(least_bytes(disk_bytes))
+}
+
+/// Returns the least that a user gets for checkpoints, and again for output. Together they take at most half of a small disk.
+fn least_bytes(disk_bytes: u64) -> u64 {
+    USER_QUOTA_BYTES_MIN.min(disk_bytes / 4)
 }
 
 /// Returns the part of that share which is left for records and output.
 fn user_quota_bytes(disk_bytes: u64, checkpoint_bytes: u64) -> u64 {
     user_share_bytes(disk_bytes)
         .saturating_sub(checkpoint_bytes)
-        .clamp(USER_QUOTA_BYTES_MIN, USER_QUOTA_BYTES_MAX)
+        .clamp(least_bytes(disk_bytes), USER_QUOTA_BYTES_MAX)
 }
 
-/// Lower bound on a user's disk quota for job records and output. It holds all the output that is kept for one task.
+/// Lower bound on a user's disk quota for job records and output, except on a very small disk.
+/// It holds all the output that is kept for one task.
 pub const USER_QUOTA_BYTES_MIN: u64 = 100 << 20;
 
 /// Upper bound on a user's disk quota for job records and output.
@@ -232,6 +238,15 @@ mod tests {
     fn checkpoints_leave_less_of_a_share_for_output() {
         let quota_gib = |checkpoint_gib: u64| user_quota_bytes(100 << 30, checkpoint_gib << 30) >> 30;
         assert_eq!([0, 6, 7, 10].map(quota_gib), [4, 4, 3, 0]);
+    }
+
+    #[test]
+    fn one_user_leaves_half_of_a_small_disk() {
+        let used_mib = |disk_mib: u64| {
+            let checkpoints = user_share_bytes(disk_mib << 20);
+            (checkpoints + user_quota_bytes(disk_mib << 20, checkpoints)) >> 20
+        };
+        assert_eq!([40, 120, 400, 1000].map(used_mib), [20, 60, 200, 200]);
     }
 
     #[test]

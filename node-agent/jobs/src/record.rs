@@ -14,9 +14,9 @@
 //! | `time-limit` | the agent, if the job is changed | the new time limit |
 //! | `suspend` | the agent | a request to suspend the program, with its cause |
 //! | `not-suspended` | the parent | why it has refused that request |
-//! | `checkpoint` | the parent | the saved program; its mode tells whether its temporary files are current |
+//! | `checkpoint` | the parent | the saved program; its mode tells whether its temporary files are final or outdated |
 //! | `temporary-files` | the agent, after a reboot | the checkpoint's [temporary files](super::temporary_files) at the end of the last boot |
-//! | `temporary-files.latest` | the agent, after a change and at a shutdown | their state in this boot, written as `.next` |
+//! | `temporary-files.latest` | a shutdown | their state in this boot, written as `.next` |
 //! | `temporary-files.existed` | the agent, after a reboot | the entries that it has created or found, so that they are not created twice |
 //! | `suspended` | the parent, while the checkpoint is valid | the times and usage so far |
 //! | `status` | the parent; the agent for a dead parent | the result |
@@ -25,7 +25,7 @@
 //! | `stdout.first`, `stderr.first` | the agent, for the [quota](super::quota) | offset of the first valid output |
 //!
 //! Beside the records, `recreated-UID` lists the deleted temporary files that have come back for a user's tasks, and `boot`
-//! names the boot to which the files `temporary-files.latest` belong.
+//! names the boot to which the files `temporary-files.latest` belong, and what writes them.
 //!
 //! Space for `program` and `status` is reserved before anything is started, so that a full disk cannot lose either.
 //!

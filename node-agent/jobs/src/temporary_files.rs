@@ -1,6 +1,7 @@
 //! Takes the temporary files of suspended tasks through a reboot.
 //!
 //! They are saved again before it deletes them, and created as early as possible after it, because any user can take a free name.
+//! If a boot ends in any other way, a lock that has been released may come back, so the restore asks first.
 
 use std::cmp::Reverse;
 use std::fs::File;
@@ -11,15 +12,13 @@ use std::thread;
 use std::time::Duration;
 
 use itertools::Itertools;
-use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::parent::suspend::helper_command;
-use crate::quota::check_checkpoint_size;
 use crate::record::{Mark, TaskRecord};
-pub use watcher::ChangeWatcher;
+use boot::LastSaver;
 
 mod boot;
-mod watcher;
+mod shutdown;
 
 /// A task whose checkpoint is all that exists of its program.
 #[derive(Clone, Debug)]
@@ -38,11 +37,34 @@ impl Suspended {
     }
 }
 
-/// Creates the files that a reboot has deleted for the tasks in the directory of records, when no agent may be running.
+/// Prepares the tasks in the directory of records for an agent. None may be resumed before this.
+pub fn prepare_for_agent(records_dir: &Path) {
+    boot::begin(records_dir, None);
+}
+
+/// Creates the files that a reboot has deleted, when no agent may be running. The caller must also run [`save_at_shutdown`] or
+/// [`leave_last_save_to_agent`] in this boot.
 pub fn create_at_boot(records_dir: &Path) {
-    boot::begin(records_dir);
-    mark_unwatched(records_dir);
+    boot::begin(records_dir, Some(LastSaver::Command));
     keep(records_dir);
+}
+
+/// Withdraws the promise of [`create_at_boot`].
+pub fn leave_last_save_to_agent(records_dir: &Path) {
+    boot::begin(records_dir, Some(LastSaver::Agent));
+}
+
+/// Saves the files again at the end of a boot, after the agent has exited.
+pub fn save_at_shutdown(records_dir: &Path) {
+    boot::begin(records_dir, None);
+    shutdown::save_all(records_dir);
+}
+
+/// Saves the files again for an agent whose machine shuts down, unless [`save_at_shutdown`] will follow.
+pub fn save_before_agent_exits(records_dir: &Path) {
+    if boot::begin(records_dir, None) == LastSaver::Agent {
+        shutdown::save_all(records_dir);
+    }
 }
 
 /// Creates the files that a reboot has deleted, and keeps cleaners from deleting them.
@@ -51,9 +73,7 @@ fn keep(records_dir: &Path) {
         // The user's journal orders this with a resumption, so it needs no lock.
         for Suspended { record, .. } in tasks {
             let helper = record.open_update().and_then(|update| reading_helper("keep", record, update));
-            if let Err(error) = helper.and_then(run)
-                && error.kind() != io::ErrorKind::NotFound
-            {
+            if let Err(error) = helper.and_then(run) {
                 warn(record, "cannot restore its temporary files", &error);
             }
         }
@@ -81,19 +101,24 @@ pub async fn start_keeping(records_dir: PathBuf, run_dir: &Path) {
     }
 }
 
-/// Makes a reboot hold the saved tasks, unless an agent compares their files before it.
-fn mark_unwatched(records_dir: &Path) {
-    let records = TaskRecord::list(records_dir).into_iter().map(|(_, record)| record);
-    let saved: Vec<TaskRecord> = records.filter(|record| record.checkpoint_usage().is_some()).collect();
-    let for_each = |work: fn(&TaskRecord) -> io::Result<()>| {
-        for record in &saved {
-            let failure = "cannot note that its temporary files are not watched";
-            work(record).unwrap_or_else(|error| warn(record, failure, &error));
+/// Sets or clears a mark, durably.
+fn set_marks<'a>(tasks: impl IntoIterator<Item = &'a Suspended>, mark: Mark, is_set: bool) {
+    let warn =
+        |task: &Suspended, error| warn(&task.record, "cannot note the state of its temporary files", &error);
+    let mut changed = Vec::new();
+    for task in tasks {
+        match task.record.set_mark(mark, is_set) {
+            Ok(is_changed) => changed.extend(is_changed.then_some(task)),
+            Err(error) => warn(task, error),
         }
-    };
+    }
     // In this order, one commit of the file system's journal covers all.
-    for_each(|record| record.set_mark(Mark::Behind, true).map(drop));
-    for_each(|record| record.open_checkpoint()?.sync_all());
+    for task in changed {
+        task.record
+            .open_checkpoint()
+            .and_then(|file| file.sync_all())
+            .unwrap_or_else(|error| warn(task, error));
+    }
 }
 
 /// The newest comes first, because it decides the content of a file that several have.
@@ -114,8 +139,11 @@ fn for_each_user(tasks: Vec<Suspended>, work: impl Fn(u32, &[Suspended]) + Sync)
     });
 }
 
+/// Logs an error, unless the task has only been resumed or removed.
 fn warn(record: &TaskRecord, failure: &str, error: &io::Error) {
-    tracing::warn!(%error, "{}: {failure}", record.dir().display());
+    if error.kind() != io::ErrorKind::NotFound {
+        tracing::warn!(%error, "{}: {failure}", record.dir().display());
+    }
 }
 
 /// Returns the command of a helper that reads a task's checkpoint and `update`. A resumption removes the checkpoint first, so if
@@ -127,18 +155,11 @@ fn reading_helper(work: &str, record: &TaskRecord, update: Option<File>) -> io::
     Ok(helper)
 }
 
-fn run(mut helper: Command) -> io::Result<()> {
+/// Returns the helper's standard error.
+fn run(mut helper: Command) -> io::Result<Vec<u8>> {
     let ended = helper.stderr(Stdio::piped()).output()?;
     let failure = || format!("{}: {}", ended.status, String::from_utf8_lossy(&ended.stderr).trim());
-    if ended.status.success() { Ok(()) } else { Err(io::Error::other(failure())) }
-}
-
-fn save_again(Suspended { record, uid, number, .. }: &Suspended) -> io::Result<()> {
-    // On the disk, an update beyond its user's share would take the space of others until it is refused.
-    let mut output = File::from(memfd_create("update", MemfdFlags::CLOEXEC)?);
-    record.open_update()?.map_or(Ok(0), |mut earlier| io::copy(&mut earlier, &mut output))?;
-    run(reading_helper("update", record, Some(output.try_clone()?))?)?;
-    record.store_update(*number, output, |bytes| check_checkpoint_size(record, *uid, bytes))
+    if ended.status.success() { Ok(ended.stderr) } else { Err(io::Error::other(failure())) }
 }
 
 /// Marks in the run directory that an agent has started in this boot.

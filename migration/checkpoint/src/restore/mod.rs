@@ -157,12 +157,9 @@ impl<'a> Restorer<'a> {
         check_machine(tree)?;
         confine::set_soft_limit((Resource::Nofile, u64::MAX)).map_err(io::Error::from)?;
         let mut lacking = temporary::restore(tree, deleted, checkpoint.recreated_list.as_ref())?;
-        let saved = tree
-            .temporary
-            .iter()
-            .filter(|entry| !entry.items.is_empty() && entry.guess != Some(Guess::Unlikely));
-        let outdated = saved.filter(|_| checkpoint.lacks_update);
-        lacking.extend(outdated.map(|entry| (entry.path.clone(), Obstacle::Outdated)));
+        if checkpoint.may_lack_changes {
+            lacking.extend(temporary::find_outdated(tree));
+        }
         let files = Files::check(tree, grown);
         let shifted = files.iter().flat_map(|files| open_files::shifted_directories(tree, files));
         lacking.extend(shifted.map(|path| (path.clone(), Obstacle::OtherPositions)));

@@ -23,7 +23,7 @@ use nix::sys::signal::{SigSet, Signal};
 use rustix::thread::CapabilitySet;
 
 use super::inspect::{Inspection, inspect};
-use super::temporary::{Candidates, compare, update};
+use super::temporary::{Candidates, update};
 use super::tree::{self, FrozenTree};
 use super::{Order, Proceed, Report, SaveError, Summary, channels, disks};
 use crate::caller::Mounts;
@@ -33,7 +33,7 @@ use crate::file::{self, CONTENT_OFFSET, CheckpointFile};
 use crate::link::Link;
 use crate::restore::{create_temporary_files, keep_from_cleaners, may_be_cleaned};
 
-pub use compare::Comparison;
+pub use super::temporary::writers::OtherWriters;
 
 /// Where the processes of a tree are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,7 +100,7 @@ pub fn refuse(link: &Link, error: &dyn std::error::Error) -> io::Result<()> {
 }
 
 /// Becomes `user`, and fills `output` with an [update](CheckpointFile::apply_update) of their checkpoint. It holds the last boot's, if
-/// any, and is left empty if nothing has changed since.
+/// any, and is left empty if nothing has changed since. Returns who else could change the files.
 ///
 /// # Errors
 /// Fails if the checkpoint is damaged, or the update cannot be made.
@@ -109,14 +109,14 @@ pub fn write_update(
     output: &File,
     existed: Option<&File>,
     user: &Credentials,
-) -> io::Result<()> {
+) -> io::Result<OtherWriters> {
     let tree = read_as_user(checkpoint, output, existed, user)?.description;
     output.set_len(0)?;
     let entries = update::read_again(&tree)?;
-    if !compare::are_same(&entries, &tree.temporary) {
+    if !update::are_same(&entries, &tree.temporary) {
         file::finish(output, 0, &file::encode(&entries).ok_or(io::ErrorKind::FileTooLarge)?)?;
     }
-    Ok(())
+    Ok(OtherWriters::of(&entries))
 }
 
 /// Becomes `user`, creates the temporary files of their suspended job that a reboot has deleted, and keeps cleaners from deleting
@@ -136,19 +136,6 @@ pub fn keep_temporary_files(
         keep_from_cleaners(tree);
     }
     create_temporary_files(&checkpoint, existed)
-}
-
-/// Becomes `user`, and compares the temporary files of their suspended job with its checkpoint, or with `update` unless that is empty.
-///
-/// # Errors
-/// Fails if the checkpoint or the update is damaged.
-pub fn compare_temporary_files(
-    checkpoint: File,
-    update: &File,
-    existed: Option<&File>,
-    user: &Credentials,
-) -> io::Result<Comparison> {
-    compare::compare(&read_as_user(checkpoint, update, existed, user)?.description)
 }
 
 fn read_as_user(

@@ -25,12 +25,12 @@ use files::{
 use foreign::NamedPaths;
 use mentions::{Mention, Mentions, Source};
 
-pub(super) mod compare;
 mod evidence;
 mod files;
 mod foreign;
 mod mentions;
 pub(super) mod update;
+pub(super) mod writers;
 
 /// The entries that may be a tree's.
 #[derive(Debug)]

@@ -31,7 +31,6 @@ use jobs::reconcile::{AttemptReconciler, ClaimRequest, ReconcileError, Reconcile
 use jobs::record::{StartedProcess, TaskRecord};
 use jobs::slurm::HomeNames;
 use jobs::step::{AttemptAction, DesiredState, next_action};
-use jobs::temporary_files::ChangeWatcher;
 use machine::{cgroup, losses};
 use protocol::peer::{Member, NodeLoadSample};
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
@@ -111,7 +110,6 @@ pub(super) struct Jobs {
     memory_enforcer: MemoryEnforcer,
     disk_quota: Arc<Mutex<DiskQuota>>,
     stale_records: StaleRecords,
-    change_watcher: ChangeWatcher,
 }
 
 /// The job manager's read-only view of the rest of the agent.
@@ -211,7 +209,6 @@ impl Jobs {
             memory_enforcer: MemoryEnforcer::default(),
             disk_quota: Arc::new(Mutex::new(DiskQuota::new(options.dirs.jobs_dir()))),
             stale_records: StaleRecords::default(),
-            change_watcher: ChangeWatcher::new(options.dirs.jobs_dir()),
         }
     }
 
@@ -284,9 +281,6 @@ impl Jobs {
             }
         }
         self.recheck_task_records(unchanged);
-        if self.uptime_s % ChangeWatcher::INTERVAL_S == 1 {
-            self.compare_temporary_files();
-        }
         self.reconcile(context);
         self.order_oom_victims(context);
         cgroup::remove_empty_cgroups(&self.options.dirs.wardens_dir());

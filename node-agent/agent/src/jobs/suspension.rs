@@ -1,7 +1,7 @@
 //! Decides which of this home's tasks are suspended, and serves `homing suspend` and `homing resume`.
 
 use std::sync::Arc;
-use std::thread::JoinHandle;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use cluster::queue::{AttemptEnd, Command, Job, JobChange, SuspendCause, Task, TaskId, TaskState};
@@ -17,7 +17,7 @@ use protocol::view::EventLevel;
 use tokio::time::timeout;
 
 use super::requests::JobResult;
-use super::{Jobs, LocalTask, intake};
+use super::{Jobs, intake};
 use crate::log::{EventSubject, LogEntry};
 
 impl Jobs {
@@ -65,27 +65,10 @@ impl Jobs {
         self.reconcile_own_tasks();
     }
 
-    /// Starts looking for changes to the temporary files of suspended tasks.
-    pub(super) fn compare_temporary_files(&self) {
-        let state = self.cluster_state();
-        let reported = state.queue.jobs().flat_map(|job| {
-            let own = job.suspended_tasks().filter(|(_, suspension)| suspension.node == self.me.id);
-            own.filter_map(|(id, _)| {
-                Some(TaskRecord::for_attempt(&self.records_dir, id, job.stored_task(id.index)?.attempt))
-            })
-        });
-        // A suspension that the queue does not know yet is among these.
-        let running = self.local_tasks.iter().filter_map(|(id, local)| self.record_of(*id, local));
-        self.change_watcher.start_round(reported.chain(running).collect());
-    }
-
-    fn record_of(&self, id: TaskId, local: &LocalTask) -> Option<TaskRecord> {
-        Some(TaskRecord::for_attempt(&self.records_dir, id, local.last_reconciled?.0))
-    }
-
-    /// Starts saving the temporary files of the tasks that were suspended earlier, as they are now.
+    /// Starts saving the temporary files of the suspended tasks, as they are now.
     pub(crate) fn update_temporary_files(&self) -> JoinHandle<()> {
-        self.change_watcher.start_last_updates(self.shutdown_unix_ms.unwrap_or(u64::MAX))
+        let records_dir = self.records_dir.clone();
+        thread::spawn(move || jobs::temporary_files::save_before_agent_exits(&records_dir))
     }
 
     pub(crate) fn is_shutting_down(&self) -> bool {
@@ -98,7 +81,9 @@ impl Jobs {
         let wanted = self.local_tasks.iter().filter(|(id, local)| {
             local.suspend_cause.is_some() && state.queue.obstacle_to_suspension(**id).is_none()
         });
-        let records = wanted.filter_map(|(id, local)| self.record_of(*id, local));
+        let records = wanted.filter_map(|(id, local)| {
+            Some(TaskRecord::for_attempt(&self.records_dir, *id, local.last_reconciled?.0))
+        });
         let is_suspending = |record: &TaskRecord| {
             matches!(record.inspect(), Ok(RecordState::ParentAlive(started)) if started.as_ref().is_none_or(|one| one.can_be_suspended))
                 && record.suspend_refusal().is_none()

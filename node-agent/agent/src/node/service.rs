@@ -38,8 +38,8 @@ pub fn hold_guest_cgroup() -> io::Result<()> {
     }
 }
 
-/// Returns whether systemd is stopping the whole machine, and not only the agent.
-pub(crate) async fn is_machine_shutting_down() -> bool {
+/// Returns whether systemd is stopping the whole machine, and not only a unit.
+pub async fn is_machine_shutting_down() -> bool {
     if !is_systemd_booted() {
         return false;
     }

@@ -46,12 +46,10 @@ pub enum HelperTask {
     Restore(HelperCaller),
     /// Save a job for its parent, which is connected to standard input
     Suspend(HelperUser),
-    /// Write the present temporary files of the checkpoint on standard input to standard output
+    /// Write the present temporary files of the checkpoint on standard input to standard output, and their other writers to standard error
     Update(SuspendedTask),
     /// Create and keep the temporary files of the checkpoint on standard input, whose update is standard output
     Keep(SuspendedTask),
-    /// Like `keep`, but only report on standard error whether those files are still as they were saved
-    Compare(SuspendedTask),
 }
 
 /// The suspended task that a helper works for.

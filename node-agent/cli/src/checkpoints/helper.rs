@@ -47,12 +47,10 @@ fn carry_out(common: &CommonArgs, task: HelperTask) -> io::Result<()> {
             let link = Link::from(io::stdin().as_fd().try_clone_to_owned()?);
             helper::serve(&link, &Credentials { uid, gid, groups }, &Mounts::current()?, true, &agent)
         }
-        HelperTask::Update(task) => work_for_suspended(task, helper::write_update),
-        HelperTask::Keep(task) => work_for_suspended(task, helper::keep_temporary_files),
-        HelperTask::Compare(task) => {
-            let comparison = work_for_suspended(task, helper::compare_temporary_files)?;
-            Ok(serde_json::to_writer(io::stderr(), &comparison)?)
+        HelperTask::Update(task) => {
+            Ok(serde_json::to_writer(io::stderr(), &work_for_suspended(task, helper::write_update)?)?)
         }
+        HelperTask::Keep(task) => work_for_suspended(task, helper::keep_temporary_files),
     }
 }
 

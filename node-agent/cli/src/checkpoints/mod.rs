@@ -16,6 +16,7 @@ pub(super) mod helper;
 pub(super) mod restore;
 mod save;
 mod show;
+pub(super) mod temporary_files;
 
 pub(super) fn run_checkpoint_verb(common: &CommonArgs, args: &CheckpointArgs) -> Result<(), Failure> {
     match (&args.show, args.pid, &args.file) {

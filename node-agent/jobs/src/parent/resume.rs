@@ -232,9 +232,7 @@ impl SavedFiles {
         self.update.iter().try_for_each(|update| checkpoint.apply_update(update))?;
         self.existed.iter().for_each(|list| checkpoint.read_existed_list(list));
         checkpoint.recreated_list = self.recreated;
-        if self.is_outdated {
-            checkpoint.note_failed_update();
-        }
+        checkpoint.may_lack_changes = self.is_outdated;
         // The restore reports what fails here. If it is refused, the list must have the entries that it would have created.
         let _ = create_temporary_files(&checkpoint, self.existed.as_ref());
         Ok(checkpoint)

@@ -13,9 +13,9 @@ use super::TaskRecord;
 /// A fact about the saved temporary files. It is a bit in the checkpoint's mode, which a full disk can still store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mark {
-    /// The files have changed since they were saved, or are not being watched.
-    Behind = 0o100,
-    /// A boot has ended while this task or another of its user was behind.
+    /// They have been saved after the last program that could change them in this boot.
+    Final = 0o100,
+    /// A boot has ended while those of this task, or of another of its user, were not final.
     Outdated = 0o010,
 }
 
@@ -24,29 +24,23 @@ impl TaskRecord {
         fs::metadata(self.checkpoint_path()).is_ok_and(|file| file.mode() & mark as u32 != 0)
     }
 
-    /// Sets or clears a mark, without a sync. Returns the checkpoint if that has changed it.
-    pub(crate) fn set_mark(&self, mark: Mark, is_set: bool) -> io::Result<Option<File>> {
+    /// Sets or clears a mark, without a sync. Returns whether that has changed it.
+    pub(crate) fn set_mark(&self, mark: Mark, is_set: bool) -> io::Result<bool> {
         let checkpoint = self.open_checkpoint()?;
         let old = checkpoint.metadata()?.mode();
         let new = if is_set { old | mark as u32 } else { old & !(mark as u32) };
-        if new == old {
-            return Ok(None);
+        if new != old {
+            checkpoint.set_permissions(Permissions::from_mode(new))?;
         }
-        checkpoint.set_permissions(Permissions::from_mode(new)).map(|()| Some(checkpoint))
-    }
-
-    pub(crate) fn set_mark_durably(&self, mark: Mark) -> io::Result<()> {
-        self.set_mark(mark, true)?.map_or(Ok(()), |checkpoint| checkpoint.sync_all())
+        Ok(new != old)
     }
 
     /// Opens the state in which the last boot has left the temporary files, unless the checkpoint has that.
     pub(crate) fn open_update(&self) -> io::Result<Option<File>> {
-        self.open_if_exists(UPDATE_FILE)
-    }
-
-    /// Opens the update that a power cut would leave.
-    pub(crate) fn open_latest_update(&self) -> io::Result<Option<File>> {
-        self.open_if_exists(LATEST_FILE)?.map_or_else(|| self.open_update(), |latest| Ok(Some(latest)))
+        match File::open(self.dir.join(UPDATE_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            opened => opened.map(Some),
+        }
     }
 
     /// Makes the update from the boot that has ended the one that counts.
@@ -57,7 +51,7 @@ impl TaskRecord {
         }
     }
 
-    /// Durably stores `update` as this boot's, unless it is that already. An empty one means that this boot needs none.
+    /// Durably stores `update` as this boot's. An empty one means that this boot needs none.
     /// `check_size` gets the size that the checkpoint and its updates would have.
     ///
     /// It takes no lock, because a resumption may need that. The end of the suspension removes the new file, so that it replaces nothing.
@@ -67,11 +61,10 @@ impl TaskRecord {
         mut update: File,
         check_size: impl FnOnce(u64) -> io::Result<()>,
     ) -> io::Result<()> {
-        match (self.open_if_exists(LATEST_FILE)?, update.metadata()?.len()) {
-            (None, 0) => return Ok(()),
-            (Some(_), 0) => self.remove_if_exists(LATEST_FILE)?,
-            (Some(latest), _) if checkpoint::file::is_same_update(&latest, &update) => return Ok(()),
-            (_, bytes) => {
+        match update.metadata()?.len() {
+            0 if !self.dir.join(LATEST_FILE).try_exists()? => return Ok(()),
+            0 => self.remove_if_exists(LATEST_FILE)?,
+            bytes => {
                 let size = |path| fs::metadata(path).map_or(0, |file| file.len());
                 check_size(size(self.checkpoint_path()) + size(self.dir.join(UPDATE_FILE)) + bytes)?;
                 self.remove_if_exists(NEW_FILE)?;
@@ -113,13 +106,6 @@ impl TaskRecord {
             .into_iter()
             .try_for_each(|name| self.remove_if_exists(name))
     }
-
-    fn open_if_exists(&self, name: &str) -> io::Result<Option<File>> {
-        match File::open(self.dir.join(name)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            opened => opened.map(Some),
-        }
-    }
 }
 
 const UPDATE_FILE: &str = "temporary-files";
@@ -154,7 +140,7 @@ mod tests {
             let record = TaskRecord::suspended_for_test(dir.path(), 1);
             let check = |bytes| if bytes <= bytes_max { Ok(()) } else { Err(io::Error::other("too large")) };
             let stored = record.store_update(suspension, file_with(b"new"), check);
-            assert_eq!((stored.is_ok(), text(record.open_latest_update()).is_some()), (is_stored, is_stored));
+            assert_eq!((stored.is_ok(), record.dir.join(LATEST_FILE).exists()), (is_stored, is_stored));
             assert!(!record.dir.join(NEW_FILE).exists());
         }
     }
@@ -168,20 +154,9 @@ mod tests {
         record.promote_update().unwrap();
         store(&record, b"passing");
         assert_eq!(text(record.open_update()).unwrap(), "first");
-        assert_eq!(text(record.open_latest_update()).unwrap(), "passing");
+        assert_eq!(fs::read(record.dir.join(LATEST_FILE)).unwrap(), b"passing");
         store(&record, b"");
-        assert_eq!(text(record.open_latest_update()).unwrap(), "first");
-    }
-
-    #[test]
-    fn an_equal_update_is_not_stored_again() {
-        let dir = tempfile::tempdir().unwrap();
-        let record = TaskRecord::suspended_for_test(dir.path(), 1);
-        let files = [1, 1, 2].map(|byte| {
-            store(&record, &[byte; 5000]);
-            record.open_latest_update().unwrap().unwrap()
-        });
-        let [first, second, third] = files.map(|file| file.metadata().unwrap().ino());
-        assert!(first == second && second != third, "{first} {second} {third}");
+        record.promote_update().unwrap();
+        assert_eq!(text(record.open_update()).unwrap(), "first");
     }
 }

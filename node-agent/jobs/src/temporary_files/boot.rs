@@ -1,67 +1,127 @@
-//! Closes the last boot for the suspended tasks, before any of their files is created or compared in this one.
+//! Closes the last boot for the suspended tasks, before any of their files is created in this one.
 
 use std::collections::HashSet;
-use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use checkpoint::description::Boot;
+use checkpoint::file::overwrite;
+use machine::procfs;
+use serde::{Deserialize, Serialize};
 
-use super::warn;
-use crate::record::{Mark, TaskRecord};
+use super::{Suspended, list_suspended, set_marks};
+use crate::record::Mark;
 
-/// Does nothing if it has been done in this boot.
-pub(super) fn begin(records_dir: &Path) {
-    let (path, boot) = (records_dir.join(BOOT_FILE), Boot::current());
-    let last = fs::read(&path).ok().and_then(|bytes| serde_json::from_slice::<Boot>(&bytes).ok());
-    if last.is_some_and(|last| last.is_same(&boot)) {
-        return;
-    }
-    let records = TaskRecord::list(records_dir).into_iter();
-    let saved: Vec<(u32, TaskRecord)> =
-        records.filter_map(|(_, record)| Some((record.checkpoint_usage()?.0, record))).collect();
-    // The old files of one task come back for all of its user's tasks.
-    let outdated_users: HashSet<u32> = saved
-        .iter()
-        .filter(|(_, record)| record.promote_update().is_err() || record.has_mark(Mark::Behind))
-        .map(|(uid, _)| *uid)
-        .collect();
-    for (_, record) in saved.iter().filter(|(uid, _)| outdated_users.contains(uid)) {
-        if let Err(error) = record.set_mark_durably(Mark::Outdated) {
-            warn(record, "cannot note that its temporary files are outdated", &error);
-        }
-    }
-    if let Err(error) = write_boot(&path, &boot) {
-        tracing::warn!(%error, "cannot write {}, so a reboot may hold suspended jobs", path.display());
-    }
+/// What saves the temporary files for the last time in a boot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum LastSaver {
+    /// The agent, at its shutdown.
+    #[default]
+    Agent,
+    /// `homing save-temporary-files`, which runs after the other services have stopped.
+    Command,
 }
 
-/// Writes in place, which needs no free space. A damaged file counts as one from another boot.
-fn write_boot(path: &Path, boot: &Boot) -> io::Result<()> {
-    let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
-    let bytes = serde_json::to_vec(boot)?;
-    file.write_all_at(&bytes, 0).and_then(|()| file.set_len(bytes.len() as u64))
+#[derive(Debug, Serialize, Deserialize)]
+struct BootFile {
+    boot: Boot,
+    saver: LastSaver,
+}
+
+/// Decides which tasks the last boot has left outdated, unless that has been done in this one. Programs may run from now on, so no
+/// saved state is final any more. Returns this boot's last saver, which `saver` replaces.
+pub(super) fn begin(records_dir: &Path, saver: Option<LastSaver>) -> LastSaver {
+    let (path, boot) = (records_dir.join(BOOT_FILE), Boot::current());
+    let opened = open_locked(&path);
+    let last = opened.as_ref().ok().and_then(|(_, bytes)| serde_json::from_slice::<BootFile>(bytes).ok());
+    let (tasks, is_known) = (list_suspended(records_dir), last.is_some());
+    let earlier_saver = last.filter(|last| last.boot.is_same(&boot)).map(|last| last.saver);
+    if earlier_saver.is_none() {
+        mark_outdated(tasks.iter().filter(|task| is_known || !is_from_this_boot(task)).collect());
+    }
+    let saver = saver.or(earlier_saver).unwrap_or_default();
+    // This writes in place, which needs no free space.
+    let written = opened.and_then(|(file, _)| {
+        let bytes = serde_json::to_vec(&BootFile { boot, saver })?;
+        overwrite(&file, &bytes).map(|()| file)
+    });
+    set_marks(&tasks, Mark::Final, false);
+    if let Err(error) = written {
+        tracing::warn!(%error, "cannot write {}, so suspended jobs may be held", path.display());
+    }
+    saver
+}
+
+/// The agent and the unit for temporary files can start at the same time.
+fn open_locked(path: &Path) -> io::Result<(File, Vec<u8>)> {
+    let mut file =
+        File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
+    file.lock()?;
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes).map(|_| (file, bytes))
+}
+
+fn mark_outdated(tasks: Vec<&Suspended>) {
+    let is_outdated =
+        |task: &&&Suspended| task.record.promote_update().is_err() || !task.record.has_mark(Mark::Final);
+    // The old files of one task come back for all of its user's tasks.
+    let users: HashSet<u32> = tasks.iter().filter(is_outdated).map(|task| task.uid).collect();
+    set_marks(tasks.into_iter().filter(|task| users.contains(&task.uid)), Mark::Outdated, true);
+}
+
+/// Stands in for the file of the boot, which release 0.3.0 does not write. A container keeps its boot ID when it reboots.
+fn is_from_this_boot(task: &Suspended) -> bool {
+    let started = task.record.read_started_process().ok().flatten();
+    started.is_some_and(|started| started.boot_id == procfs::boot_id())
+        && procfs::process(1_u32).is_some_and(|init| procfs::start_unix_ms(init.start_ticks) < task.unix_ms)
 }
 
 const BOOT_FILE: &str = "boot";
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
+    use crate::record::TaskRecord;
+
+    fn reboot(records_dir: &Path) {
+        fs::write(records_dir.join(BOOT_FILE), r#"{"boot":{"id":"another"},"saver":"Command"}"#).unwrap();
+    }
 
     #[test]
-    fn a_task_that_is_behind_at_the_end_of_a_boot_outdates_its_users_tasks() {
+    fn a_boot_that_ends_without_a_final_save_of_one_task_outdates_its_users_tasks() {
+        // The number of final tasks, whether an agent starts after that save, and the result.
+        for (saved, is_restarted, is_outdated) in
+            [(2, false, false), (2, true, true), (1, false, true), (0, false, true)]
+        {
+            let dir = tempfile::tempdir().unwrap();
+            begin(dir.path(), None);
+            let records = [1, 2].map(|job| TaskRecord::suspended_for_test(dir.path(), job));
+            let are_outdated_at_start = || {
+                begin(dir.path(), None);
+                records.each_ref().map(|record| record.has_mark(Mark::Outdated))
+            };
+            assert_eq!(are_outdated_at_start(), [false; 2]);
+            records[..saved].iter().for_each(|record| assert!(record.set_mark(Mark::Final, true).unwrap()));
+            if is_restarted {
+                assert_eq!(are_outdated_at_start(), [false; 2]);
+            }
+            reboot(dir.path());
+            assert_eq!(are_outdated_at_start(), [is_outdated; 2], "{saved} {is_restarted}");
+            reboot(dir.path());
+            assert_eq!(are_outdated_at_start(), [true; 2]);
+        }
+    }
+
+    #[test]
+    fn the_last_saver_is_kept_for_one_boot() {
         let dir = tempfile::tempdir().unwrap();
-        let records = [1, 2].map(|job| TaskRecord::suspended_for_test(dir.path(), job));
-        let are_outdated_at_start = || {
-            begin(dir.path());
-            records.each_ref().map(|record| record.has_mark(Mark::Outdated))
-        };
-        assert_eq!(are_outdated_at_start(), [false; 2]);
-        records[0].set_mark_durably(Mark::Behind).unwrap();
-        assert_eq!(are_outdated_at_start(), [false; 2]);
-        fs::write(dir.path().join(BOOT_FILE), r#"{"id":"another"}"#).unwrap();
-        assert_eq!(are_outdated_at_start(), [true; 2]);
+        let savers = [None, Some(LastSaver::Command), None].map(|saver| begin(dir.path(), saver));
+        assert_eq!(savers, [LastSaver::Agent, LastSaver::Command, LastSaver::Command]);
+        reboot(dir.path());
+        assert_eq!(begin(dir.path(), None), LastSaver::Agent);
     }
 }

@@ -7,6 +7,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use itertools::Itertools;
 use machine::runs::FileId;
 use machine::user_files::PathFd;
 
@@ -37,6 +38,14 @@ pub(in crate::save) fn read_again(tree: &Description) -> io::Result<Vec<Temporar
     Ok(entries)
 }
 
+/// A directory that has been created again lists its files in another order.
+pub(in crate::save) fn are_same(one: &[TemporaryEntry], other: &[TemporaryEntry]) -> bool {
+    fn parts(entry: &TemporaryEntry) -> (TemporaryEntry, Vec<&TemporaryItem>) {
+        (with_items(entry, Vec::new()), entry.items.iter().sorted_by_key(|item| &item.path).collect())
+    }
+    one.iter().map(parts).eq(other.iter().map(parts))
+}
+
 struct Update<'a> {
     tree: &'a Description,
     budget: Budget,
@@ -63,6 +72,10 @@ impl Update<'_> {
         entry.lacks_listed_files |= saved.lacks_listed_files && !self.tree.origin.is_this_boot();
         if saved.may_be_used() {
             self.add_deleted(saved, &mut entry);
+        } else if entry.items.is_empty() {
+            // Only the name is kept, so that a later update finds the entry if it is created again.
+            let top = saved.items[0].clone();
+            entry.items.push(TemporaryItem { is_deleted: true, content: Vec::new(), twin: None, ..top });
         }
         Some(entry).filter(|entry| !entry.items.is_empty())
     }
@@ -123,8 +136,10 @@ impl Update<'_> {
         {
             let mut rest = self.budget;
             rest.give_back(present_items(saved));
-            // Otherwise each of many entries could cost a read of the whole budget.
-            if can_read_items(place, name, is_wanted, rest)
+            let would_be_empty = omits_new_files && !saved.may_be_used() && present_items(saved).is_empty();
+            // Without the dry run, each of many entries could cost a read of the whole budget.
+            if !would_be_empty
+                && can_read_items(place, name, is_wanted, rest)
                 && let Ok(items) = read_items(place, name, is_wanted, &mut rest, &mut self.linked)
             {
                 self.budget = rest;
@@ -165,7 +180,7 @@ mod tests {
 
     use super::*;
     use crate::description::Origin;
-    use crate::save::temporary::compare::{Comparison, compare};
+    use crate::save::temporary::writers::OtherWriters;
 
     /// Returns a tree of this boot with the entry `work`, whose first update reads all of it.
     fn suspended(root: &Path) -> Description {
@@ -205,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_comparison_sees_each_change_that_an_update_saves() {
+    fn an_update_differs_after_each_change() {
         type Change = fn(&Path);
         let changes: [(Change, bool); 6] = [
             (|_| {}, true),
@@ -224,9 +239,11 @@ mod tests {
                 tree.temporary[0].guess = guess;
                 tree.temporary[0].is_named = guess.is_none();
                 change(&root.path().join("work/file"));
-                assert_eq!(compare(&tree).unwrap().is_same, is_same, "{guess:?} {index}");
-                tree.temporary = read_again(&tree).unwrap();
-                assert!(compare(&tree).unwrap().is_same, "{guess:?} {index}");
+                for is_same in [is_same, true] {
+                    let found = read_again(&tree).unwrap();
+                    assert_eq!(are_same(&found, &tree.temporary), is_same, "{guess:?} {index}");
+                    tree.temporary = found;
+                }
             }
         }
     }
@@ -269,16 +286,43 @@ mod tests {
     }
 
     #[test]
-    fn too_many_files_are_not_compared() {
+    fn an_unlikely_guess_that_was_gone_is_saved_when_it_is_back() {
         let root = tempfile::tempdir().unwrap();
-        fs::create_dir(root.path().join("work")).unwrap();
+        let path = root.path().join("work");
+        fs::write(&path, "old").unwrap();
         let mut tree = suspended(root.path());
-        for number in 0..Comparison::FILES_MAX + 5 {
-            fs::File::create(root.path().join(format!("work/{number}"))).unwrap();
-        }
+        (tree.temporary[0].guess, tree.temporary[0].is_named) = (Some(Guess::Unlikely), false);
+        fs::remove_file(&path).unwrap();
         tree.temporary = read_again(&tree).unwrap();
-        let Comparison { is_same, files, .. } = compare(&tree).unwrap();
-        assert_eq!((is_same, files), (false, Comparison::FILES_MAX + 1));
+        assert_eq!(deleted(&tree.temporary[0]), ["work"]);
+        fs::write(&path, "new").unwrap();
+        let item = read_again(&tree).unwrap().remove(0).items.remove(0);
+        assert_eq!((item.is_deleted, item.content), (false, b"new".to_vec()));
+    }
+
+    #[test]
+    fn other_users_can_change_only_what_they_can_reach_and_write() {
+        // The modes of the directory and its file, and whether a member of their group and a stranger can change one.
+        for (modes, expected) in [
+            ([0o755, 0o644], [false, false]),
+            ([0o700, 0o666], [false, false]),
+            ([0o755, 0o664], [true, false]),
+            ([0o770, 0o600], [true, false]),
+            ([0o711, 0o666], [true, true]),
+            ([0o777, 0o600], [true, true]),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let paths = ["work", "work/file"].map(|name| root.path().join(name));
+            fs::create_dir(&paths[0]).unwrap();
+            fs::write(&paths[1], "").unwrap();
+            std::os::unix::fs::symlink("file", paths[0].join("link")).unwrap();
+            for (path, mode) in paths.iter().zip(modes) {
+                fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+            }
+            let (writers, group) =
+                (OtherWriters::of(&suspended(root.path()).temporary), paths[1].metadata().unwrap().gid());
+            assert_eq!([group, group + 1].map(|group| writers.include(&[group])), expected, "{modes:?}");
+        }
     }
 
     #[test]
