@@ -103,17 +103,23 @@ pub(super) fn without_a_final_save() {
     }
 }
 
-/// The shutdown's last command saves what has changed since the agent's exit, although it is stalled for another user.
+/// The shutdown's last command saves what has changed since the agent's exit, although it is stalled for another user. It first
+/// terminates a task that could not be suspended.
 pub(super) fn after_the_agents_end() {
     let mut lab = cluster(1, NO_BALANCING);
     let shell = Shell::on_disk(&lab, "end");
-    let id = suspend(User::Worker, &shell, "job", "echo 0 >/tmp/state; PAUSE; cat /tmp/state");
+    let id = suspend(User::Worker, &shell, "job", "echo 0 >/tmp/part; PAUSE; cat /tmp/whole");
     let slow = suspend(User::Colleague, &shell, "slow", "echo 1 >/tmp/slow; PAUSE; cat /tmp/slow");
-    assert_fails_as(User::Root, &shell, "homing save-temporary-files", 6, "the agent is still running");
+    shell.write("producer", "trap 'mv /tmp/part /tmp/whole; exit 0' TERM; flock lock idle producer 1");
+    let producer = shell.submit("--cpus 0 -- bash producer");
+    shell.pid("producer");
+    assert_fails_as(User::Root, &shell, "homing save-temporary-files", 6, "is not shutting down");
     run_as(User::Root, &shell, "homing restore-temporary-files");
     shut_down(&lab);
     assert!(!is_final(&lab, &id));
-    shell.run("sh -c 'echo 2 >/tmp/state'");
+    shell.run("sh -c 'echo 2 >/tmp/part'");
+    let hidden = "unshare -m sh -c 'mount -t tmpfs none /dev/shm; exec homing save-temporary-files'";
+    assert_fails_as(User::Root, &shell, hidden, 1, "has been unmounted or replaced");
 
     // The other user's update waits for a writer of this FIFO, and is then damaged.
     let fifo = record_file(&slow, "temporary-files");
@@ -121,13 +127,30 @@ pub(super) fn after_the_agents_end() {
     let saving = shell.start_as(User::Root, "homing save-temporary-files");
     wait_until(&lab, "the final save", || is_final(&lab, &id));
     lab.node(1).run(&["sh", "-c", "echo damaged >$0; rm $0", &fifo]).unwrap();
-    saving.finish(wait_timeout()).unwrap();
+    assert_eq!(saving.finish(wait_timeout()).unwrap().code, 1);
     reboot(&mut lab);
     let shell = Shell::on_disk(&lab, "end");
     shell.stop();
     assert_eq!(finish(User::Worker, &shell, &id), "2");
+    assert_eq!(shell.wait(&producer), 75);
     assert_fails_as(User::Colleague, &shell, &format!("homing resume {slow}"), 6, "as last saved");
     assert_eq!(finish(User::Colleague, &shell, &slow), "1");
+}
+
+/// A name that one user has released, and another has taken, goes to the latter after a power cut.
+pub(super) fn taken_by_another_user() {
+    let mut lab = cluster(1, NO_BALANCING);
+    let shell = Shell::on_disk(&lab, "taken");
+    suspend(User::Worker, &shell, "first", "echo 1 >/tmp/lock; PAUSE; :");
+    shell.run("rm /tmp/lock");
+    let id = suspend(User::Colleague, &shell, "second", "echo 2 >/tmp/lock; PAUSE; cat /tmp/lock");
+    // Without an order between the users, this would make the lock come too late.
+    suspend(User::Colleague, &shell, "third", "PAUSE; :");
+    reboot(&mut lab);
+    let shell = Shell::on_disk(&lab, "taken");
+    shell.stop();
+    assert_fails_as(User::Colleague, &shell, &format!("homing resume {id}"), 6, "as last saved");
+    assert_eq!(finish(User::Colleague, &shell, &id), "2");
 }
 
 /// Root's services hold none of root's jobs, but a task that could not be suspended does.

@@ -7,11 +7,11 @@ use cluster_tests::support::{WAIT_TIMEOUT, wait_for};
 
 use crate::jobs::session::{LONG_SLEEP, UserSession};
 
-/// On a small disk the output quota is 100 MiB per user. It covers both finished and running tasks.
+/// On a disk of 800 MiB the output quota is 100 MiB per user. It covers both finished and running tasks.
 pub(crate) fn stored_output_has_a_per_user_quota(backend: Backend) {
     let session = UserSession::new(backend, 1);
     let records = "/var/lib/homing/jobs";
-    session.node().run(&["mount", "-t", "tmpfs", "-o", "size=512m,mode=700", "tmpfs", records]).unwrap();
+    session.node().run(&["mount", "-t", "tmpfs", "-o", "size=800m,mode=700", "tmpfs", records]).unwrap();
     let colleague = session.for_user(User::Colleague);
     let oldest = colleague.submit("-- echo kept");
     assert_eq!(colleague.wait(&oldest), 0);

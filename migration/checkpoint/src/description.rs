@@ -344,6 +344,19 @@ pub(crate) enum Guess {
 }
 
 impl TemporaryEntry {
+    /// Returns an entry whose use nothing rules out.
+    pub(crate) fn guessed(path: PathBuf, items: Vec<TemporaryItem>) -> TemporaryEntry {
+        TemporaryEntry {
+            path: path.into(),
+            is_named: false,
+            guess: Some(Guess::Possible),
+            is_partial: false,
+            lacks_listed_files: false,
+            is_unreadable: false,
+            items,
+        }
+    }
+
     /// Returns whether the tree must not lose the entry without its user's consent.
     pub(crate) fn may_be_used(&self) -> bool {
         self.is_named || self.guess > Some(Guess::Unlikely)

@@ -236,7 +236,7 @@ fn run_stub_spawner(socket: BorrowedFd<'_>, stub: BorrowedFd<'_>) {
 
 /// First user ID for families. It lies above SSSD's mapped IDs (up to 2,000,200,000), subordinate IDs and systemd's
 /// container ranges, and all family IDs stay below systemd's foreign range and 2^31.
-const FAMILY_UID_BASE: u64 = 0x7800_0000;
+pub const FAMILY_UID_BASE: u64 = 0x7800_0000;
 /// Distributions give local accounts IDs below this value.
 const LOCAL_UIDS_END: u64 = 1 << 20;
 /// The kernel's own limit (`PID_MAX_LIMIT`).

@@ -204,9 +204,10 @@ fn user_share_bytes(disk_bytes: u64) -> u64 {
     (disk_bytes / 10).max(least_bytes(disk_bytes))
 }
 
-/// Returns the least that a user gets for checkpoints, and again for output. Together they take at most half of a small disk.
+/// Returns the least that a user gets for checkpoints, and again for output. Together they take at most a quarter of a small disk.
 fn least_bytes(disk_bytes: u64) -> u64 {
-    USER_QUOTA_BYTES_MIN.min(disk_bytes / 4)
+    // ramfs and some FUSE servers report no size.
+    if disk_bytes == 0 { USER_QUOTA_BYTES_MIN } else { USER_QUOTA_BYTES_MIN.min(disk_bytes / 8) }
 }
 
 /// Returns the part of that share which is left for records and output.
@@ -241,12 +242,12 @@ mod tests {
     }
 
     #[test]
-    fn one_user_leaves_half_of_a_small_disk() {
+    fn one_user_takes_a_quarter_of_a_small_disk() {
         let used_mib = |disk_mib: u64| {
             let checkpoints = user_share_bytes(disk_mib << 20);
             (checkpoints + user_quota_bytes(disk_mib << 20, checkpoints)) >> 20
         };
-        assert_eq!([40, 120, 400, 1000].map(used_mib), [20, 60, 200, 200]);
+        assert_eq!([0, 40, 120, 800, 1000].map(used_mib), [200, 10, 30, 200, 200]);
     }
 
     #[test]

@@ -34,7 +34,9 @@ impl ShutdownMark {
         fs::remove_file(&self.0).or_else(|error| if self.exists() { Err(error) } else { Ok(()) })
     }
 
-    pub(crate) fn exists(&self) -> bool {
+    /// Returns whether the machine is shutting down.
+    #[must_use]
+    pub fn exists(&self) -> bool {
         self.0.exists()
     }
 }

@@ -4,20 +4,24 @@
 //! If a boot ends in any other way, a lock that has been released may come back, so the restore asks first.
 
 use std::cmp::Reverse;
+use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use itertools::Itertools;
+use parking_lot::{Condvar, Mutex};
 
 use crate::parent::suspend::helper_command;
 use crate::record::{Mark, TaskRecord};
 use boot::LastSaver;
+pub use programs::terminate_running_tasks;
 
 mod boot;
+mod programs;
 mod shutdown;
 
 /// A task whose checkpoint is all that exists of its program.
@@ -54,28 +58,40 @@ pub fn leave_last_save_to_agent(records_dir: &Path) {
     boot::begin(records_dir, Some(LastSaver::Agent));
 }
 
-/// Saves the files again at the end of a boot, after the agent has exited.
-pub fn save_at_shutdown(records_dir: &Path) {
-    boot::begin(records_dir, None);
-    shutdown::save_all(records_dir);
+/// Saves the files again at the end of a boot, after the agent has exited. Returns whether no job will be held for them.
+#[must_use]
+pub fn save_at_shutdown(records_dir: &Path) -> bool {
+    shutdown::save_all(records_dir, &boot::begin(records_dir, None))
 }
 
 /// Saves the files again for an agent whose machine shuts down, unless [`save_at_shutdown`] will follow.
 pub fn save_before_agent_exits(records_dir: &Path) {
-    if boot::begin(records_dir, None) == LastSaver::Agent {
-        shutdown::save_all(records_dir);
+    let boot = boot::begin(records_dir, None);
+    if boot.saver == LastSaver::Agent {
+        shutdown::save_all(records_dir, &boot);
     }
 }
 
 /// Creates the files that a reboot has deleted, and keeps cleaners from deleting them.
 fn keep(records_dir: &Path) {
-    for_each_user(list_suspended(records_dir), |_, tasks| {
+    let tasks = list_suspended(records_dir);
+    // An outdated task may have given up a name that another user's task has taken since, so it comes after the others.
+    let rank = |task: &Suspended| (!task.record.has_mark(Mark::Outdated), task.unix_ms);
+    let waiting: Mutex<HashMap<PathBuf, _>> =
+        Mutex::new(tasks.iter().map(|task| (task.record.dir().to_owned(), rank(task))).collect());
+    let (progress, deadline) = (Condvar::new(), Instant::now() + TURN_WAIT_MAX);
+    for_each_user(tasks, |_, tasks| {
         // The user's journal orders this with a resumption, so it needs no lock.
-        for Suspended { record, .. } in tasks {
+        for task @ Suspended { record, .. } in tasks {
+            let own @ (is_current, _) = rank(task);
+            let is_early = |all: &mut HashMap<_, _>| !is_current && all.values().any(|other| *other > own);
+            progress.wait_while_until(&mut waiting.lock(), is_early, deadline);
             let helper = record.open_update().and_then(|update| reading_helper("keep", record, update));
             if let Err(error) = helper.and_then(run) {
                 warn(record, "cannot restore its temporary files", &error);
             }
+            waiting.lock().remove(record.dir());
+            progress.notify_all();
         }
     });
 }
@@ -167,5 +183,8 @@ const STARTED_FILE: &str = "temporary-files-kept";
 
 /// `relatime` lets a read renew an access time once a day.
 const KEEP_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+
+/// How long the tasks of one user wait for those of others, in all.
+const TURN_WAIT_MAX: Duration = Duration::from_secs(5);
 
 const FIRST_WAIT_MAX: Duration = Duration::from_secs(10);

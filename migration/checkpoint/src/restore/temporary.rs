@@ -129,12 +129,18 @@ pub(super) fn restore(
 /// Returns the entries whose present state comes from the checkpoint, and has not survived the reboot on a disk.
 pub(super) fn find_outdated(tree: &Description) -> Lacking {
     // A clock that the reboot has set back can make a new file look old.
-    let created = with_journal(|journal| journal.created.clone()).unwrap_or_default();
+    let created = restored_paths();
     let has_survived = |entry: &TemporaryEntry| {
-        entry.is_born_after(&tree.origin) == Some(false) && !created.contains_key(&entry.path)
+        entry.is_born_after(&tree.origin) == Some(false) && !created.contains(&entry.path)
     };
     let saved = tree.temporary.iter().filter(|entry| !entry.items.is_empty() && !tree.origin.is_this_boot());
     saved.filter(|entry| !has_survived(entry)).map(|entry| (entry.path.clone(), Obstacle::Outdated)).collect()
+}
+
+/// Returns the paths that this user's restores have created in this boot.
+pub(crate) fn restored_paths() -> BTreeSet<SavedPath> {
+    let journal = PathFd::open_trusted("/".as_ref()).ok().and_then(|root| read_journal(&root));
+    journal.unwrap_or_default().created.into_keys().collect()
 }
 
 /// Creates the entries of a job from an earlier boot as far as it can. Returns those that have existed in this boot, and the

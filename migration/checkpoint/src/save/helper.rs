@@ -33,7 +33,7 @@ use crate::file::{self, CONTENT_OFFSET, CheckpointFile};
 use crate::link::Link;
 use crate::restore::{create_temporary_files, keep_from_cleaners, may_be_cleaned};
 
-pub use super::temporary::writers::OtherWriters;
+pub use super::temporary::writers::Writers;
 
 /// Where the processes of a tree are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,7 +100,7 @@ pub fn refuse(link: &Link, error: &dyn std::error::Error) -> io::Result<()> {
 }
 
 /// Becomes `user`, and fills `output` with an [update](CheckpointFile::apply_update) of their checkpoint. It holds the last boot's, if
-/// any, and is left empty if nothing has changed since. Returns who else could change the files.
+/// any, and is left empty if nothing has changed since. Returns who can change the files.
 ///
 /// # Errors
 /// Fails if the checkpoint is damaged, or the update cannot be made.
@@ -109,14 +109,14 @@ pub fn write_update(
     output: &File,
     existed: Option<&File>,
     user: &Credentials,
-) -> io::Result<OtherWriters> {
+) -> io::Result<Writers> {
     let tree = read_as_user(checkpoint, output, existed, user)?.description;
     output.set_len(0)?;
     let entries = update::read_again(&tree)?;
     if !update::are_same(&entries, &tree.temporary) {
         file::finish(output, 0, &file::encode(&entries).ok_or(io::ErrorKind::FileTooLarge)?)?;
     }
-    Ok(OtherWriters::of(&entries))
+    Ok(Writers::of(&entries))
 }
 
 /// Becomes `user`, creates the temporary files of their suspended job that a reboot has deleted, and keeps cleaners from deleting

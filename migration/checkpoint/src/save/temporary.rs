@@ -275,15 +275,7 @@ impl Directory {
 
     /// Returns an entry that stands for those which have not been inspected.
     fn rest(&self) -> TemporaryEntry {
-        TemporaryEntry {
-            path: self.path.join("*").into(),
-            is_named: false,
-            guess: Some(Guess::Possible),
-            is_partial: false,
-            lacks_listed_files: false,
-            is_unreadable: false,
-            items: Vec::new(),
-        }
+        TemporaryEntry::guessed(self.path.join("*"), Vec::new())
     }
 }
 

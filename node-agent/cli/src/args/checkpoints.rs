@@ -46,7 +46,7 @@ pub enum HelperTask {
     Restore(HelperCaller),
     /// Save a job for its parent, which is connected to standard input
     Suspend(HelperUser),
-    /// Write the present temporary files of the checkpoint on standard input to standard output, and their other writers to standard error
+    /// Write the present temporary files of the checkpoint on standard input to standard output, and their writers to standard error
     Update(SuspendedTask),
     /// Create and keep the temporary files of the checkpoint on standard input, whose update is standard output
     Keep(SuspendedTask),

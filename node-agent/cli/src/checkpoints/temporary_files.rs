@@ -7,7 +7,10 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use agent::service::is_machine_shutting_down;
-use jobs::temporary_files::{create_at_boot, leave_last_save_to_agent, save_at_shutdown};
+use jobs::shutdown::ShutdownMark;
+use jobs::temporary_files::{
+    create_at_boot, leave_last_save_to_agent, save_at_shutdown, terminate_running_tasks,
+};
 use machine::cgroup::is_systemd_booted;
 use machine::exit::{ExitCode, Failure, OrFail};
 
@@ -20,25 +23,31 @@ pub(crate) fn restore(common: &CommonArgs) -> Result<(), Failure> {
 
 pub(crate) fn save(common: &CommonArgs) -> Result<(), Failure> {
     let records = open_records(common)?;
-    if is_systemd_booted() && !block_on(is_machine_shutting_down())? {
-        tracing::info!("the machine is not shutting down, so the agent will save the temporary files");
+    if !ShutdownMark::beside(&common.dirs().wardens_dir()).exists() && !block_on(is_machine_shutting_down())?
+    {
         leave_last_save_to_agent(&records);
-        return Ok(());
+        // systemd also runs this verb when only the unit is stopped.
+        return if is_systemd_booted() { Ok(()) } else { Err(refusal("the machine is not shutting down")) };
     }
     if UnixStream::connect(common.agent_socket()).is_ok() {
         leave_last_save_to_agent(&records);
-        return Err(Failure::new(ExitCode::Refused, FAILURE, "the agent is still running")
-            .with_advice("send it SIGPWR, and wait for its exit"));
+        return Err(refusal("the agent is still running"));
     }
+    block_on(terminate_running_tasks(&records))?;
     let (done, finished) = mpsc::channel();
-    thread::spawn(move || {
-        save_at_shutdown(&records);
-        done.send(())
-    });
-    finished.recv_timeout(SAVE_TIMEOUT).map_err(|_| {
-        Failure::new(ExitCode::Failed, FAILURE, format!("that has taken more than {SAVE_TIMEOUT:?}"))
-            .with_advice("after the boot, resume the jobs that are held")
-    })
+    thread::spawn(move || done.send(save_at_shutdown(&records)));
+    let why = match finished.recv_timeout(SAVE_TIMEOUT) {
+        Ok(true) => return Ok(()),
+        Ok(false) => "see the warnings above".to_owned(),
+        Err(_) => format!("that has taken more than {SAVE_TIMEOUT:?}"),
+    };
+    Err(Failure::new(ExitCode::Failed, FAILURE, why)
+        .with_advice("remove the cause and try again, or resume the jobs that are held after the boot"))
+}
+
+fn refusal(why: &str) -> Failure {
+    Failure::new(ExitCode::Refused, FAILURE, why)
+        .with_advice("run this at a shutdown, after the agent has got SIGPWR and has exited")
 }
 
 fn open_records(common: &CommonArgs) -> Result<PathBuf, Failure> {
@@ -49,5 +58,5 @@ fn open_records(common: &CommonArgs) -> Result<PathBuf, Failure> {
 
 const FAILURE: &str = "cannot save the temporary files of all suspended jobs";
 
-/// A user can stall the helper for their own files. This is below systemd's default for `TimeoutStopSec=`.
+/// A user can stall the helper for their own files. With the wait for tasks, this is below the unit's `TimeoutStopSec=`.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(60);

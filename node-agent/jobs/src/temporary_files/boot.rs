@@ -1,11 +1,12 @@
 //! Closes the last boot for the suspended tasks, before any of their files is created in this one.
 
 use std::collections::HashSet;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
+use checkpoint::TEMPORARY_DIRECTORIES;
 use checkpoint::description::Boot;
 use checkpoint::file::overwrite;
 use machine::procfs;
@@ -15,43 +16,54 @@ use super::{Suspended, list_suspended, set_marks};
 use crate::record::Mark;
 
 /// What saves the temporary files for the last time in a boot.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum LastSaver {
     /// The agent, at its shutdown.
-    #[default]
     Agent,
     /// `homing save-temporary-files`, which runs after the other services have stopped.
     Command,
 }
 
+/// The content of the file that names the boot.
 #[derive(Debug, Serialize, Deserialize)]
-struct BootFile {
+pub(super) struct BootState {
     boot: Boot,
-    saver: LastSaver,
+    pub(super) saver: LastSaver,
+    /// The devices of the temporary directories when the boot began.
+    #[serde(default)]
+    devices: Vec<Option<u64>>,
+}
+
+impl BootState {
+    /// Otherwise all files would seem to have been deleted.
+    pub(super) fn has_same_file_systems(&self) -> bool {
+        self.devices == temporary_devices()
+    }
+}
+
+fn temporary_devices() -> Vec<Option<u64>> {
+    TEMPORARY_DIRECTORIES.map(|path| Some(fs::metadata(path).ok()?.dev())).into()
 }
 
 /// Decides which tasks the last boot has left outdated, unless that has been done in this one. Programs may run from now on, so no
-/// saved state is final any more. Returns this boot's last saver, which `saver` replaces.
-pub(super) fn begin(records_dir: &Path, saver: Option<LastSaver>) -> LastSaver {
+/// saved state is final any more. `saver` replaces this boot's last saver.
+pub(super) fn begin(records_dir: &Path, saver: Option<LastSaver>) -> BootState {
     let (path, boot) = (records_dir.join(BOOT_FILE), Boot::current());
     let opened = open_locked(&path);
-    let last = opened.as_ref().ok().and_then(|(_, bytes)| serde_json::from_slice::<BootFile>(bytes).ok());
+    let last = opened.as_ref().ok().and_then(|(_, bytes)| serde_json::from_slice::<BootState>(bytes).ok());
     let (tasks, is_known) = (list_suspended(records_dir), last.is_some());
-    let earlier_saver = last.filter(|last| last.boot.is_same(&boot)).map(|last| last.saver);
-    if earlier_saver.is_none() {
+    let mut state = last.filter(|last| last.boot.is_same(&boot)).unwrap_or_else(|| {
         mark_outdated(tasks.iter().filter(|task| is_known || !is_from_this_boot(task)).collect());
-    }
-    let saver = saver.or(earlier_saver).unwrap_or_default();
-    // This writes in place, which needs no free space.
-    let written = opened.and_then(|(file, _)| {
-        let bytes = serde_json::to_vec(&BootFile { boot, saver })?;
-        overwrite(&file, &bytes).map(|()| file)
+        BootState { boot, saver: LastSaver::Agent, devices: temporary_devices() }
     });
+    state.saver = saver.unwrap_or(state.saver);
+    // This writes in place, which needs no free space. The lock is kept until the marks are cleared.
+    let written = opened.and_then(|(file, _)| overwrite(&file, &serde_json::to_vec(&state)?).map(|()| file));
     set_marks(&tasks, Mark::Final, false);
     if let Err(error) = written {
         tracing::warn!(%error, "cannot write {}, so suspended jobs may be held", path.display());
     }
-    saver
+    state
 }
 
 /// The agent and the unit for temporary files can start at the same time.
@@ -68,6 +80,11 @@ fn mark_outdated(tasks: Vec<&Suspended>) {
         |task: &&&Suspended| task.record.promote_update().is_err() || !task.record.has_mark(Mark::Final);
     // The old files of one task come back for all of its user's tasks.
     let users: HashSet<u32> = tasks.iter().filter(is_outdated).map(|task| task.uid).collect();
+    for uid in &users {
+        tracing::warn!(
+            "the last boot has ended without a final save of the temporary files of user {uid}'s suspended jobs"
+        );
+    }
     set_marks(tasks.into_iter().filter(|task| users.contains(&task.uid)), Mark::Outdated, true);
 }
 
@@ -82,8 +99,6 @@ const BOOT_FILE: &str = "boot";
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use super::*;
     use crate::record::TaskRecord;
 
@@ -119,9 +134,9 @@ mod tests {
     #[test]
     fn the_last_saver_is_kept_for_one_boot() {
         let dir = tempfile::tempdir().unwrap();
-        let savers = [None, Some(LastSaver::Command), None].map(|saver| begin(dir.path(), saver));
+        let savers = [None, Some(LastSaver::Command), None].map(|saver| begin(dir.path(), saver).saver);
         assert_eq!(savers, [LastSaver::Agent, LastSaver::Command, LastSaver::Command]);
         reboot(dir.path());
-        assert_eq!(begin(dir.path(), None), LastSaver::Agent);
+        assert_eq!(begin(dir.path(), None).saver, LastSaver::Agent);
     }
 }

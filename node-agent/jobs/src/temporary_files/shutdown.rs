@@ -6,55 +6,58 @@
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use checkpoint::save::helper::OtherWriters;
-use machine::procfs::{self, Process};
-use machine::user_files::Credentials;
+use checkpoint::save::helper::Writers;
 use rustix::fs::{MemfdFlags, memfd_create};
 
+use super::boot::BootState;
+use super::programs::Program;
 use super::{Suspended, for_each_user, list_suspended, reading_helper, run, set_marks, warn};
-use crate::quota::{check_checkpoint_size, has_no_process};
-use crate::record::{Mark, TaskRecord};
+use crate::quota::check_checkpoint_size;
+use crate::record::Mark;
 
-/// A process that works for a user, and not for the system.
-#[derive(Debug)]
-struct Program {
-    pid: u32,
-    uid: u32,
-    groups: Vec<u32>,
-    /// Whether it belongs to a service's account. Such a process is trusted to leave other users' files alone, as root is.
-    is_service: bool,
-}
-
-pub(super) fn save_all(records_dir: &Path) {
+/// Returns whether the files of all tasks are final. It logs why they are not.
+pub(super) fn save_all(records_dir: &Path, boot: &BootState) -> bool {
     let tasks = list_suspended(records_dir);
     if tasks.is_empty() {
-        return;
+        return true;
+    }
+    if !boot.has_same_file_systems() {
+        tracing::warn!(
+            "/tmp or /dev/shm has been unmounted or replaced, so suspended jobs' files there are not saved"
+        );
+        return false;
     }
     // These are listed first, because one that exits while the files are read may have changed them.
-    let programs = list_programs(records_dir);
+    let (programs, are_final) = (Program::list(records_dir), AtomicBool::new(true));
     for_each_user(tasks, |uid, tasks| {
-        let mut saved = Vec::new();
-        for task in tasks {
-            match save_again(task) {
-                Ok(writers) => saved.push((task, writers)),
-                Err(error) => warn(&task.record, "cannot save its temporary files again", &error),
-            }
-        }
-        let can_write = |program: &&Program| {
-            program.uid == uid
-                || !program.is_service && saved.iter().any(|(_, writers)| writers.include(&program.groups))
-        };
-        match programs.iter().find(can_write) {
-            None => set_marks(saved.iter().map(|(task, _)| *task), Mark::Final, true),
-            Some(Program { pid, uid: owner, .. }) => tracing::warn!(
-                "process {pid} of user {owner} is still running, so suspended jobs of user {uid} that have temporary files will be held"
-            ),
-        }
+        are_final.fetch_and(save_for_user(uid, tasks, &programs), Ordering::Relaxed);
     });
+    are_final.into_inner()
 }
 
-fn save_again(Suspended { record, uid, number, .. }: &Suspended) -> io::Result<OtherWriters> {
+fn save_for_user(uid: u32, tasks: &[Suspended], programs: &[Program]) -> bool {
+    let mut saved = Vec::new();
+    for task in tasks {
+        match save_again(task) {
+            Ok(writers) => saved.push((task, writers)),
+            Err(error) => warn(&task.record, "cannot save its temporary files again", &error),
+        }
+    }
+    let can_write = |program: &&Program| saved.iter().any(|(_, writers)| program.is_among(writers, uid));
+    if let Some(Program { process, .. }) = programs.iter().find(can_write) {
+        let (pid, name, owner) = (process.pid, &process.comm, process.uids[1]);
+        tracing::warn!(
+            "process {pid} ({name:?}) of user {owner} can still change the temporary files of user {uid}'s suspended jobs"
+        );
+        return false;
+    }
+    set_marks(saved.iter().map(|(task, _)| *task), Mark::Final, true);
+    tasks.iter().all(|task| task.record.has_mark(Mark::Final))
+}
+
+fn save_again(Suspended { record, uid, number, .. }: &Suspended) -> io::Result<Writers> {
     // On the disk, an update beyond its user's share would take the space of others until it is refused.
     let mut output = File::from(memfd_create("update", MemfdFlags::CLOEXEC)?);
     record.open_update()?.map_or(Ok(0), |mut earlier| io::copy(&mut earlier, &mut output))?;
@@ -62,40 +65,3 @@ fn save_again(Suspended { record, uid, number, .. }: &Suspended) -> io::Result<O
     record.store_update(*number, output, |bytes| check_checkpoint_size(record, *uid, bytes))?;
     Ok(serde_json::from_slice(&report)?)
 }
-
-fn list_programs(records_dir: &Path) -> Vec<Program> {
-    let processes =
-        procfs::processes().into_iter().filter(|it| it.has_live_thread() && !is_part_of_homing(it));
-    let programs = processes.filter_map(|Process { pid, uids: [uid, ..], .. }| {
-        let Credentials { gid, mut groups, .. } = Credentials::of_process(pid).ok()?;
-        groups.push(gid);
-        (uid != 0 || has_login(pid)).then_some(Program { pid, uid, groups, is_service: uid < USER_ID_MIN })
-    });
-    // The processes of root's tasks look like those of its services.
-    let of_root = TaskRecord::list(records_dir).into_iter().filter_map(|(_, record)| {
-        if has_no_process(&record) || record.suspended().ok()?.is_some() {
-            return None;
-        }
-        let started = record.read_started_process().ok()??;
-        let program = Program { pid: started.pid, uid: 0, groups: Vec::new(), is_service: true };
-        (record.read_launch().ok()?.owner.uid == 0).then_some(program)
-    });
-    programs.chain(of_root).collect()
-}
-
-/// This includes the relay's port workers, which run as users.
-fn is_part_of_homing(process: &Process) -> bool {
-    let is_roots = |process: &Process| process.uids[0] == 0 && procfs::runs_own_executable(process.pid);
-    is_roots(process)
-        || procfs::runs_own_executable(process.pid)
-            && procfs::process(process.parent).is_some_and(|it| is_roots(&it))
-}
-
-/// Returns whether a process descends from a login or a cron job. The kernel's value for none is the highest ID.
-fn has_login(pid: u32) -> bool {
-    let login = procfs::read_small_file(&format!("/proc/{pid}/loginuid"));
-    login.and_then(|text| text.trim().parse::<u32>().ok()).is_some_and(|uid| uid != u32::MAX)
-}
-
-/// `UID_MIN` of login.defs(5) on all supported distributions.
-const USER_ID_MIN: u32 = 1000;

@@ -63,6 +63,17 @@ fn saved_at(unix_ms: u64) -> Origin {
 }
 
 #[test]
+fn an_entry_is_outdated_unless_it_has_survived_the_reboot() {
+    let root = tempfile::tempdir().unwrap();
+    let mut tree = suspended(root.path(), false, 1);
+    assert_eq!(find_outdated(&tree).len(), 1);
+    fs::create_dir(root.path().join("work")).unwrap();
+    assert_eq!(find_outdated(&tree).len(), 1);
+    tree.origin.unix_ms = machine::clock::unix_ms() + 1000;
+    assert_eq!(find_outdated(&tree), []);
+}
+
+#[test]
 fn a_directory_is_filled_only_if_it_has_been_created_again() {
     let later = machine::clock::unix_ms() + 1_000_000;
     for (unix_ms, expected) in [(3000, &["file 2"][..]), (later, &[])] {

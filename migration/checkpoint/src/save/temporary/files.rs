@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use itertools::Itertools;
 use machine::user_files::PathFd;
@@ -105,8 +105,7 @@ impl Period {
     /// Returns whether a process can have changed or read the file in the period, or moved the directory.
     pub(super) fn may_be_touched(self, file: &Metadata) -> bool {
         if file.is_dir() {
-            // A change of its entries sets both times.
-            self.has_changed(file) && (file.ctime(), file.ctime_nsec()) != fingerprint::modified(file)
+            self.has_changed(file) && may_be_moved(file)
         } else {
             self.has_changed(file) || self.may_be_read(file)
         }
@@ -136,6 +135,20 @@ impl Period {
 #[must_use]
 pub fn is_read_since(file: &Metadata, unix_s: i64) -> bool {
     is_read_since_change(file) && file.atime() >= unix_s - DAY_S
+}
+
+/// Returns whether a file may have been created or moved since then. New files in an older directory do not count.
+pub(super) fn may_be_named_since(file: &Metadata, unix_ms: u64) -> bool {
+    let since_ms = unix_ms.saturating_sub(CLOCK_TICK_MS);
+    let is_born =
+        file.created().ok().is_none_or(|birth| birth >= UNIX_EPOCH + Duration::from_millis(since_ms));
+    file.ctime() * 1000 + file.ctime_nsec() / 1_000_000 >= since_ms.cast_signed()
+        && (!file.is_dir() || is_born || may_be_moved(file))
+}
+
+/// A change of a directory's entries sets both of these times.
+fn may_be_moved(directory: &Metadata) -> bool {
+    (directory.ctime(), directory.ctime_nsec()) != fingerprint::modified(directory)
 }
 
 fn is_read_since_change(file: &Metadata) -> bool {
@@ -198,7 +211,7 @@ pub(super) fn roots_directories(top: &PathFd) -> impl Iterator<Item = (PathBuf, 
 
 /// Iterates over this user's files at and below an entry, parents first, with their paths relative to `top`. Each is opened
 /// below its checked directory, so no link is followed, whatever other users rename meanwhile.
-pub(super) fn walk<'a>(
+fn walk<'a>(
     top: &'a PathFd,
     name: &OsStr,
 ) -> impl Iterator<Item = io::Result<(PathBuf, Rc<PathFd>)>> + use<'a> {
@@ -380,3 +393,6 @@ pub(super) const LISTED_ENTRIES_MAX: usize = 100_000;
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
 const DAY_S: i64 = 24 * 3600;
+
+/// The most by which a file's times lag behind the clock.
+const CLOCK_TICK_MS: u64 = 10;

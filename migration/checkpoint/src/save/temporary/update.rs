@@ -1,7 +1,7 @@
 //! Reads the temporary files of a suspended tree again before a reboot deletes them. Other programs may have changed them
 //! meanwhile, and a lock that they have released or a file that they have consumed must not come back.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -11,10 +11,13 @@ use itertools::Itertools;
 use machine::runs::FileId;
 use machine::user_files::PathFd;
 
-use super::files::{Budget, LinkedFiles, Period, can_read_items, connect_twins, read_items};
+use super::files::{
+    Budget, LISTED_ENTRIES_MAX, LinkedFiles, Period, can_read_items, connect_twins, may_be_named_since,
+    own_names, read_items,
+};
 use super::is_incomplete;
-use crate::description::{Description, Guess, TemporaryEntry, TemporaryItem};
-use crate::restore::{may_be_cleaned, undo_reboot};
+use crate::description::{Description, Guess, SavedPath, TemporaryEntry, TemporaryItem};
+use crate::restore::{JOURNAL_PREFIX, may_be_cleaned, restored_paths, undo_reboot};
 
 /// Returns the tree's entries as a resumption would find them now.
 pub(in crate::save) fn read_again(tree: &Description) -> io::Result<Vec<TemporaryEntry>> {
@@ -34,8 +37,19 @@ pub(in crate::save) fn read_again(tree: &Description) -> io::Result<Vec<Temporar
         .iter()
         .filter_map(|entry| if is_kept(entry) { Some(entry.clone()) } else { update.of(entry) })
         .collect();
+    if entries.iter().any(|entry| entry.is_named && has_changed(entry, tree)) {
+        entries.extend(update.new_entries());
+    }
     connect_twins(&mut entries, update.linked);
     Ok(entries)
+}
+
+/// Returns whether a file of the entry has been added, written or removed since the last save.
+fn has_changed(entry: &TemporaryEntry, tree: &Description) -> bool {
+    fn files(entry: &TemporaryEntry) -> BTreeMap<&SavedPath, (i64, i64)> {
+        present_items(entry).iter().map(|item| (&item.path, item.modified)).collect()
+    }
+    tree.temporary.iter().any(|saved| saved.path == entry.path && files(saved) != files(entry))
 }
 
 /// A directory that has been created again lists its files in another order.
@@ -78,6 +92,37 @@ impl Update<'_> {
             entry.items.push(TemporaryItem { is_deleted: true, content: Vec::new(), twin: None, ..top });
         }
         Some(entry).filter(|entry| !entry.items.is_empty())
+    }
+
+    /// Returns the other entries beside the tree's that have got their names during the suspension, as guesses. The program that has
+    /// released the tree's lock may have left its result there, or renamed a file.
+    fn new_entries(&mut self) -> Vec<TemporaryEntry> {
+        let known: HashSet<&Path> = self.tree.temporary.iter().map(|entry| entry.path.as_path()).collect();
+        // What a restore has created belongs to another job.
+        let (restored, mut entries) = (restored_paths(), Vec::new());
+        for parent in known.iter().filter_map(|path| path.parent()).sorted().dedup() {
+            let Ok(directory) = PathFd::locate(parent) else { continue };
+            let place = (parent, &directory);
+            let names = own_names(&directory).into_iter().flatten().take(LISTED_ENTRIES_MAX);
+            for name in names.filter(|name| !name.as_encoded_bytes().starts_with(JOURNAL_PREFIX.as_bytes())) {
+                let path = parent.join(&name);
+                let is_new = |file: PathFd| may_be_named_since(file.metadata(), self.tree.origin.unix_ms);
+                if known.contains(path.as_path())
+                    || restored.contains(&path.clone().into())
+                    || !directory.open_beneath(name.as_ref()).is_ok_and(is_new)
+                {
+                    continue;
+                }
+                let read = can_read_items(place, &name, &|_| true, self.budget)
+                    .then(|| read_items(place, &name, &|_| true, &mut self.budget, &mut self.linked).ok())
+                    .flatten();
+                // A socket has no items. For any other entry without them, the restore asks.
+                if read.as_ref().is_none_or(|items| !items.is_empty()) {
+                    entries.push(TemporaryEntry::guessed(path, read.unwrap_or_default()));
+                }
+            }
+        }
+        entries
     }
 
     /// Adds the saved items that the entry has lost, because the resumption decides about them. Those that were deleted before an
@@ -180,7 +225,7 @@ mod tests {
 
     use super::*;
     use crate::description::Origin;
-    use crate::save::temporary::writers::OtherWriters;
+    use crate::save::temporary::writers::Writers;
 
     /// Returns a tree of this boot with the entry `work`, whose first update reads all of it.
     fn suspended(root: &Path) -> Description {
@@ -301,27 +346,49 @@ mod tests {
     }
 
     #[test]
+    fn new_entries_are_taken_once_another_program_has_changed_one_of_the_tree() {
+        let root = tempfile::tempdir().unwrap();
+        let path = |name| root.path().join(name);
+        fs::write(path("work"), "result").unwrap();
+        let tree = suspended(root.path());
+        fs::File::create(path("large")).unwrap().set_len(40 << 20).unwrap();
+        assert_eq!(read_again(&tree).unwrap().len(), 1);
+        fs::rename(path("work"), path("done")).unwrap();
+        let new = read_again(&tree).unwrap().split_off(1).into_iter().sorted_by_key(|it| it.path.clone());
+        let new: Vec<_> = new.map(|entry| (entry.path, entry.guess, entry.items.len())).collect();
+        let guess = Some(Guess::Possible);
+        assert_eq!(new, [(path("done").into(), guess, 1), (path("large").into(), guess, 0)]);
+    }
+
+    #[test]
     fn other_users_can_change_only_what_they_can_reach_and_write() {
-        // The modes of the directory and its file, and whether a member of their group and a stranger can change one.
+        // The modes of the entry's parent, the entry and its file, and whether a member of their group and a stranger can change one.
         for (modes, expected) in [
-            ([0o755, 0o644], [false, false]),
-            ([0o700, 0o666], [false, false]),
-            ([0o755, 0o664], [true, false]),
-            ([0o770, 0o600], [true, false]),
-            ([0o711, 0o666], [true, true]),
-            ([0o777, 0o600], [true, true]),
+            ([0o1777, 0o755, 0o644], [false, false]),
+            ([0o1777, 0o700, 0o666], [false, false]),
+            ([0o1777, 0o755, 0o664], [true, false]),
+            ([0o1777, 0o770, 0o600], [true, false]),
+            ([0o1777, 0o711, 0o666], [true, true]),
+            ([0o1777, 0o777, 0o600], [true, true]),
+            ([0o777, 0o700, 0o600], [true, true]),
+            ([0o775, 0o700, 0o600], [true, false]),
+            ([0o700, 0o777, 0o666], [false, false]),
         ] {
             let root = tempfile::tempdir().unwrap();
-            let paths = ["work", "work/file"].map(|name| root.path().join(name));
-            fs::create_dir(&paths[0]).unwrap();
-            fs::write(&paths[1], "").unwrap();
-            std::os::unix::fs::symlink("file", paths[0].join("link")).unwrap();
+            let paths = ["", "work", "work/file"].map(|name| root.path().join(name));
+            fs::create_dir(&paths[1]).unwrap();
+            fs::write(&paths[2], "").unwrap();
+            std::os::unix::fs::symlink("file", paths[1].join("link")).unwrap();
             for (path, mode) in paths.iter().zip(modes) {
                 fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
             }
             let (writers, group) =
-                (OtherWriters::of(&suspended(root.path()).temporary), paths[1].metadata().unwrap().gid());
-            assert_eq!([group, group + 1].map(|group| writers.include(&[group])), expected, "{modes:?}");
+                (Writers::of(&suspended(root.path()).temporary), paths[1].metadata().unwrap().gid());
+            assert_eq!(
+                [group, group + 1].map(|group| writers.include_member_of(&[group])),
+                expected,
+                "{modes:?}"
+            );
         }
     }
 

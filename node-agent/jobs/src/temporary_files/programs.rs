@@ -1,0 +1,98 @@
+//! The programs that are left at a shutdown, and may still change temporary files.
+
+use std::fs;
+use std::path::Path;
+
+use checkpoint::save::helper::Writers;
+use futures::future::join_all;
+use machine::procfs::{self, Process};
+use machine::user_files::Credentials;
+use migration::arrive::init::FAMILY_UID_BASE;
+use rustix::process::Signal;
+use tokio::time::timeout;
+
+use crate::quota::has_no_process;
+use crate::record::{StartedProcess, TaskRecord};
+use crate::tree::{self, SIGTERM_GRACE_PERIOD};
+
+/// A process that works for a user, and not for the system.
+#[derive(Debug)]
+pub(super) struct Program {
+    pub(super) process: Process,
+    /// The user whose permissions it has now, or can take.
+    uids: [u32; 2],
+    groups: Vec<u32>,
+}
+
+impl Program {
+    /// Lists those on this node. Any that starts later descends from one of them, or from a service of root.
+    pub(super) fn list(records_dir: &Path) -> Vec<Program> {
+        // The processes of root's tasks look like those of its services.
+        let of_root = running_tasks(records_dir).filter(|task| task.owner == Some(0));
+        let in_tasks: Vec<u32> = of_root
+            .flat_map(|task| tree::task_processes(&task, std::time::Instant::now()))
+            .map(|process| process.pid)
+            .collect();
+        let processes = procfs::processes().into_iter().filter(Process::has_live_thread);
+        let programs = processes.filter(|process| !is_part_of_homing(process)).filter_map(|process| {
+            let Credentials { uid, gid, mut groups } = Credentials::of_process(process.pid).ok()?;
+            groups.push(gid);
+            let uids = [process.uids[0], uid];
+            let is_program = uids != [0; 2] || has_login(process.pid) || in_tasks.contains(&process.pid);
+            is_program.then_some(Program { process, uids, groups })
+        });
+        programs.collect()
+    }
+
+    /// Returns whether it can change files of `owner`. The accounts of services are trusted to leave other users' files alone, as
+    /// root is. Guest processes see no file.
+    pub(super) fn is_among(&self, writers: &Writers, owner: u32) -> bool {
+        let is_person = |uid: &u32| (USER_ID_MIN..FAMILY_UID_BASE).contains(&u64::from(*uid));
+        writers.include_owner && self.uids.contains(&owner)
+            || self.uids.iter().any(is_person) && writers.include_member_of(&self.groups)
+    }
+}
+
+/// Ends the tasks that have not been suspended, as init is about to. Their handlers can then release locks before the last save.
+pub async fn terminate_running_tasks(records_dir: &Path) {
+    let terminate = async |task: StartedProcess| {
+        // The parent then reports the attempt as lost, whatever the program's status is.
+        if tree::signal_parent(&task, Signal::TERM).is_ok() {
+            tree::ask_to_terminate(&task).await;
+            // What outlasts this is left to init, which may wait longer.
+            let _ = timeout(SIGTERM_GRACE_PERIOD, tree::kill_after(&task, 2 * SIGTERM_GRACE_PERIOD)).await;
+        }
+    };
+    if !super::list_suspended(records_dir).is_empty() {
+        join_all(running_tasks(records_dir).map(terminate)).await;
+    }
+}
+
+fn running_tasks(records_dir: &Path) -> impl Iterator<Item = StartedProcess> {
+    let records = TaskRecord::list(records_dir).into_iter().map(|(_, record)| record);
+    let running = records.filter(|record| !has_no_process(record) && matches!(record.suspended(), Ok(None)));
+    running.filter_map(|record| record.read_started_process().ok()?)
+}
+
+/// This includes the relay's port workers, which run as users. An upgrade may have replaced their executable.
+fn is_part_of_homing(process: &Process) -> bool {
+    let executable = |process: &str| {
+        let path = fs::read_link(format!("/proc/{process}/exe")).ok()?.into_os_string().into_encoded_bytes();
+        Some(path.strip_suffix(b" (deleted)").unwrap_or(&path).to_vec())
+    };
+    let is_homing = |process: &Process| {
+        executable(&process.pid.to_string()).is_some_and(|path| Some(path) == executable("self"))
+    };
+    let has_roots_parent =
+        || procfs::process(process.parent).is_some_and(|it| it.uids[0] == 0 && is_homing(&it));
+    is_homing(process) && (process.uids[0] == 0 || has_roots_parent())
+}
+
+/// Returns whether a process descends from a login or a cron job. The kernel's value for none is the highest ID.
+fn has_login(pid: u32) -> bool {
+    let login = procfs::read_small_file(&format!("/proc/{pid}/loginuid"));
+    login.and_then(|text| text.trim().parse::<u32>().ok()).is_some_and(|uid| uid != u32::MAX)
+}
+
+/// `UID_MIN` of login.defs(5) on all supported distributions.
+const USER_ID_MIN: u64 = 1000;
