@@ -108,16 +108,16 @@ pub(super) fn without_a_final_save() {
 pub(super) fn after_the_agents_end() {
     let mut lab = cluster(1, NO_BALANCING);
     let shell = Shell::on_disk(&lab, "end");
-    let id = suspend(User::Worker, &shell, "job", "echo 0 >/tmp/part; PAUSE; cat /tmp/whole");
+    let id = suspend(User::Worker, &shell, "job", "echo 0 >/tmp/state; PAUSE; cat /tmp/state");
     let slow = suspend(User::Colleague, &shell, "slow", "echo 1 >/tmp/slow; PAUSE; cat /tmp/slow");
-    shell.write("producer", "trap 'mv /tmp/part /tmp/whole; exit 0' TERM; flock lock idle producer 1");
+    shell.write("producer", "trap 'echo 2 >>/tmp/state; exit 0' TERM; flock lock idle producer 1");
     let producer = shell.submit("--cpus 0 -- bash producer");
     shell.pid("producer");
     assert_fails_as(User::Root, &shell, "homing save-temporary-files", 6, "is not shutting down");
     run_as(User::Root, &shell, "homing restore-temporary-files");
     shut_down(&lab);
     assert!(!is_final(&lab, &id));
-    shell.run("sh -c 'echo 2 >/tmp/part'");
+    shell.run("sh -c 'echo 1 >/tmp/state'");
     let hidden = "unshare -m sh -c 'mount -t tmpfs none /dev/shm; exec homing save-temporary-files'";
     assert_fails_as(User::Root, &shell, hidden, 1, "has been unmounted or replaced");
 
@@ -131,10 +131,32 @@ pub(super) fn after_the_agents_end() {
     reboot(&mut lab);
     let shell = Shell::on_disk(&lab, "end");
     shell.stop();
-    assert_eq!(finish(User::Worker, &shell, &id), "2");
+    assert_eq!(finish(User::Worker, &shell, &id), "1\n2");
     assert_eq!(shell.wait(&producer), 75);
     assert_fails_as(User::Colleague, &shell, &format!("homing resume {slow}"), 6, "as last saved");
     assert_eq!(finish(User::Colleague, &shell, &slow), "1");
+}
+
+/// A file of one job is renamed during its suspension. The new name does not come back, so only that job is held.
+pub(super) fn renamed() {
+    let mut lab = cluster(1, NO_BALANCING);
+    let shell = Shell::on_disk(&lab, "renamed");
+    let other = suspend(User::Worker, &shell, "other", "echo 1 >/tmp/other; PAUSE; cat /tmp/other");
+    let id =
+        suspend(User::Worker, &shell, "job", "echo 2 >/tmp/part; PAUSE; cat /dev/shm/whole || echo none");
+    shell.run("mv /tmp/part /dev/shm/whole");
+    shut_down(&lab);
+    reboot(&mut lab);
+    let shell = Shell::on_disk(&lab, "renamed");
+    shell.stop();
+    assert_eq!(finish(User::Worker, &shell, &other), "1");
+    assert_fails(
+        &shell,
+        &format!("homing resume {id}"),
+        6,
+        "/dev/shm/whole (it is gone, and was created or renamed",
+    );
+    assert_eq!(finish(User::Worker, &shell, &id), "none");
 }
 
 /// A name that one user has released, and another has taken, goes to the latter after a power cut.

@@ -330,6 +330,9 @@ pub(crate) struct TemporaryEntry {
     /// Whether the items are missing because of an error, and not because of their size.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_unreadable: bool,
+    /// Whether the items are missing because the entry is newer than the checkpoint. Only an update has such entries.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_later: bool,
 }
 
 /// How probably a tree has used an entry, where the agent's record does not show it. A later variant is more probable.
@@ -344,8 +347,8 @@ pub(crate) enum Guess {
 }
 
 impl TemporaryEntry {
-    /// Returns an entry whose use nothing rules out.
-    pub(crate) fn guessed(path: PathBuf, items: Vec<TemporaryItem>) -> TemporaryEntry {
+    /// Returns an entry without items, whose use nothing rules out.
+    pub(crate) fn guessed(path: PathBuf) -> TemporaryEntry {
         TemporaryEntry {
             path: path.into(),
             is_named: false,
@@ -353,7 +356,8 @@ impl TemporaryEntry {
             is_partial: false,
             lacks_listed_files: false,
             is_unreadable: false,
-            items,
+            is_later: false,
+            items: Vec::new(),
         }
     }
 
@@ -368,7 +372,11 @@ impl TemporaryEntry {
 
     /// Returns why the entry has no items, as the words after "it is".
     pub(crate) fn omission(&self) -> Option<&'static str> {
-        let why = if self.is_unreadable { "partly unreadable" } else { "too large to be saved" };
+        let why = match (self.is_later, self.is_unreadable) {
+            (true, _) => "created or renamed during the suspension",
+            (false, true) => "partly unreadable",
+            (false, false) => "too large to be saved",
+        };
         self.items.is_empty().then_some(why)
     }
 }

@@ -17,7 +17,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::parent::suspend::helper_command;
 use crate::record::{Mark, TaskRecord};
-use boot::LastSaver;
+use boot::{BootState, LastSaver};
 pub use programs::terminate_running_tasks;
 
 mod boot;
@@ -43,30 +43,30 @@ impl Suspended {
 
 /// Prepares the tasks in the directory of records for an agent. None may be resumed before this.
 pub fn prepare_for_agent(records_dir: &Path) {
-    boot::begin(records_dir, None);
+    boot::begin(records_dir, BootState::take_new_directories);
 }
 
 /// Creates the files that a reboot has deleted, when no agent may be running. The caller must also run [`save_at_shutdown`] or
 /// [`leave_last_save_to_agent`] in this boot.
 pub fn create_at_boot(records_dir: &Path) {
-    boot::begin(records_dir, Some(LastSaver::Command));
+    boot::begin(records_dir, |state, _| state.saver = LastSaver::Command);
     keep(records_dir);
 }
 
 /// Withdraws the promise of [`create_at_boot`].
 pub fn leave_last_save_to_agent(records_dir: &Path) {
-    boot::begin(records_dir, Some(LastSaver::Agent));
+    boot::begin(records_dir, |state, _| state.saver = LastSaver::Agent);
 }
 
-/// Saves the files again at the end of a boot, after the agent has exited. Returns whether no job will be held for them.
+/// Saves the files again at the end of a boot, after the agent has exited. Returns whether the save is final for all tasks.
 #[must_use]
 pub fn save_at_shutdown(records_dir: &Path) -> bool {
-    shutdown::save_all(records_dir, &boot::begin(records_dir, None))
+    shutdown::save_all(records_dir, &boot::begin(records_dir, |_, _| {}))
 }
 
 /// Saves the files again for an agent whose machine shuts down, unless [`save_at_shutdown`] will follow.
 pub fn save_before_agent_exits(records_dir: &Path) {
-    let boot = boot::begin(records_dir, None);
+    let boot = boot::begin(records_dir, |_, _| {});
     if boot.saver == LastSaver::Agent {
         shutdown::save_all(records_dir, &boot);
     }

@@ -449,6 +449,7 @@ impl Journal {
                 || entry.is_directory_born_after(&found, origin.unix_ms)),
             (Err(_), None) if entry.has_directory() => Ok(true),
             (Err(_), None) => Err(Obstacle::NoDirectory),
+            (Ok(_), Some(_)) if entry.is_later => Ok(false),
             (Ok(found), Some(_)) if self.identities.get(&entry.path) != Some(&identity(&found)) => Ok(false),
             (Ok(_), Some(why)) => Err(Obstacle::Replaced(why)),
             (Err(_), Some(why)) => Err(Obstacle::Gone(why)),

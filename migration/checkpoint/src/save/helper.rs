@@ -7,6 +7,7 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -23,9 +24,10 @@ use nix::sys::signal::{SigSet, Signal};
 use rustix::thread::CapabilitySet;
 
 use super::inspect::{Inspection, inspect};
-use super::temporary::{Candidates, update};
+use super::temporary::{Candidates, later, update};
 use super::tree::{self, FrozenTree};
 use super::{Order, Proceed, Report, SaveError, Summary, channels, disks};
+use crate::TEMPORARY_DIRECTORIES;
 use crate::caller::Mounts;
 use crate::content::{self, BLOCK_BYTES, ContentIndex};
 use crate::description::Object;
@@ -112,7 +114,8 @@ pub fn write_update(
 ) -> io::Result<Writers> {
     let tree = read_as_user(checkpoint, output, existed, user)?.description;
     output.set_len(0)?;
-    let entries = update::read_again(&tree)?;
+    let mut entries = update::read_again(&tree)?;
+    entries.extend(later::list(&tree, &entries, TEMPORARY_DIRECTORIES.map(Path::new)));
     if !update::are_same(&entries, &tree.temporary) {
         file::finish(output, 0, &file::encode(&entries).ok_or(io::ErrorKind::FileTooLarge)?)?;
     }

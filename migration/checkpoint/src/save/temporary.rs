@@ -28,6 +28,7 @@ use mentions::{Mention, Mentions, Source};
 mod evidence;
 mod files;
 mod foreign;
+pub(super) mod later;
 mod mentions;
 pub(super) mod update;
 pub(super) mod writers;
@@ -269,13 +270,14 @@ impl Directory {
             is_partial,
             lacks_listed_files: false,
             is_unreadable,
+            is_later: false,
             items,
         })
     }
 
     /// Returns an entry that stands for those which have not been inspected.
     fn rest(&self) -> TemporaryEntry {
-        TemporaryEntry::guessed(self.path.join("*"), Vec::new())
+        TemporaryEntry::guessed(self.path.join("*"))
     }
 }
 

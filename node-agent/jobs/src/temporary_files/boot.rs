@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
+use std::time::SystemTime;
 
 use checkpoint::TEMPORARY_DIRECTORIES;
 use checkpoint::description::Boot;
@@ -29,34 +30,47 @@ pub(super) enum LastSaver {
 pub(super) struct BootState {
     boot: Boot,
     pub(super) saver: LastSaver,
-    /// The devices of the temporary directories when the boot began.
+    /// The temporary directories in which the files of suspended tasks are.
     #[serde(default)]
-    devices: Vec<Option<u64>>,
+    directories: Vec<Option<DirectoryId>>,
 }
+
+/// The device, inode and birth time. A new tmpfs can get the numbers of an old one.
+type DirectoryId = (u64, u64, Option<SystemTime>);
 
 impl BootState {
     /// Otherwise all files would seem to have been deleted.
-    pub(super) fn has_same_file_systems(&self) -> bool {
-        self.devices == temporary_devices()
+    pub(super) fn has_same_directories(&self) -> bool {
+        self.directories == temporary_directories()
+    }
+
+    /// Accepts the directories that have been mounted since the boot began. They hide the files of the tasks.
+    pub(super) fn take_new_directories(&mut self, tasks: &[Suspended]) {
+        if !self.has_same_directories() {
+            set_marks(tasks, Mark::Outdated, true);
+            self.directories = temporary_directories();
+        }
     }
 }
 
-fn temporary_devices() -> Vec<Option<u64>> {
-    TEMPORARY_DIRECTORIES.map(|path| Some(fs::metadata(path).ok()?.dev())).into()
+fn temporary_directories() -> Vec<Option<DirectoryId>> {
+    let identify =
+        |path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino(), found.created().ok()));
+    TEMPORARY_DIRECTORIES.map(identify).into()
 }
 
 /// Decides which tasks the last boot has left outdated, unless that has been done in this one. Programs may run from now on, so no
-/// saved state is final any more. `saver` replaces this boot's last saver.
-pub(super) fn begin(records_dir: &Path, saver: Option<LastSaver>) -> BootState {
+/// saved state is final any more. Returns this boot's state after `change`.
+pub(super) fn begin(records_dir: &Path, change: impl FnOnce(&mut BootState, &[Suspended])) -> BootState {
     let (path, boot) = (records_dir.join(BOOT_FILE), Boot::current());
     let opened = open_locked(&path);
     let last = opened.as_ref().ok().and_then(|(_, bytes)| serde_json::from_slice::<BootState>(bytes).ok());
     let (tasks, is_known) = (list_suspended(records_dir), last.is_some());
     let mut state = last.filter(|last| last.boot.is_same(&boot)).unwrap_or_else(|| {
         mark_outdated(tasks.iter().filter(|task| is_known || !is_from_this_boot(task)).collect());
-        BootState { boot, saver: LastSaver::Agent, devices: temporary_devices() }
+        BootState { boot, saver: LastSaver::Agent, directories: temporary_directories() }
     });
-    state.saver = saver.unwrap_or(state.saver);
+    change(&mut state, &tasks);
     // This writes in place, which needs no free space. The lock is kept until the marks are cleared.
     let written = opened.and_then(|(file, _)| overwrite(&file, &serde_json::to_vec(&state)?).map(|()| file));
     set_marks(&tasks, Mark::Final, false);
@@ -113,10 +127,10 @@ mod tests {
             [(2, false, false), (2, true, true), (1, false, true), (0, false, true)]
         {
             let dir = tempfile::tempdir().unwrap();
-            begin(dir.path(), None);
+            begin(dir.path(), |_, _| {});
             let records = [1, 2].map(|job| TaskRecord::suspended_for_test(dir.path(), job));
             let are_outdated_at_start = || {
-                begin(dir.path(), None);
+                begin(dir.path(), |_, _| {});
                 records.each_ref().map(|record| record.has_mark(Mark::Outdated))
             };
             assert_eq!(are_outdated_at_start(), [false; 2]);
@@ -132,11 +146,24 @@ mod tests {
     }
 
     #[test]
+    fn a_new_mount_outdates_the_tasks_whose_files_it_hides() {
+        let dir = tempfile::tempdir().unwrap();
+        begin(dir.path(), |_, _| {});
+        let record = TaskRecord::suspended_for_test(dir.path(), 1);
+        begin(dir.path(), BootState::take_new_directories);
+        assert!(!begin(dir.path(), |state, _| state.directories[0] = None).has_same_directories());
+        assert!(!record.has_mark(Mark::Outdated));
+        assert!(begin(dir.path(), BootState::take_new_directories).has_same_directories());
+        assert!(record.has_mark(Mark::Outdated));
+    }
+
+    #[test]
     fn the_last_saver_is_kept_for_one_boot() {
         let dir = tempfile::tempdir().unwrap();
-        let savers = [None, Some(LastSaver::Command), None].map(|saver| begin(dir.path(), saver).saver);
+        let savers = [None, Some(LastSaver::Command), None]
+            .map(|saver| begin(dir.path(), |state, _| state.saver = saver.unwrap_or(state.saver)).saver);
         assert_eq!(savers, [LastSaver::Agent, LastSaver::Command, LastSaver::Command]);
         reboot(dir.path());
-        assert_eq!(begin(dir.path(), None).saver, LastSaver::Agent);
+        assert_eq!(begin(dir.path(), |_, _| {}).saver, LastSaver::Agent);
     }
 }

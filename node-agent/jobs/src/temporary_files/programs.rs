@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use checkpoint::save::helper::Writers;
 use futures::future::join_all;
@@ -12,15 +13,15 @@ use rustix::process::Signal;
 use tokio::time::timeout;
 
 use crate::quota::has_no_process;
-use crate::record::{StartedProcess, TaskRecord};
+use crate::record::{RecordState, StartedProcess, TaskRecord};
 use crate::tree::{self, SIGTERM_GRACE_PERIOD};
 
 /// A process that works for a user, and not for the system.
 #[derive(Debug)]
 pub(super) struct Program {
     pub(super) process: Process,
-    /// The user whose permissions it has now, or can take.
-    uids: [u32; 2],
+    /// The users for whom it works: its real one, and the one whose permissions it has.
+    uids: Vec<u32>,
     groups: Vec<u32>,
 }
 
@@ -28,18 +29,19 @@ impl Program {
     /// Lists those on this node. Any that starts later descends from one of them, or from a service of root.
     pub(super) fn list(records_dir: &Path) -> Vec<Program> {
         // The processes of root's tasks look like those of its services.
-        let of_root = running_tasks(records_dir).filter(|task| task.owner == Some(0));
+        let of_root = running_tasks(records_dir).map(|(_, task)| task).filter(|task| task.owner == Some(0));
         let in_tasks: Vec<u32> = of_root
-            .flat_map(|task| tree::task_processes(&task, std::time::Instant::now()))
+            .flat_map(|task| tree::task_processes(&task, Instant::now()))
             .map(|process| process.pid)
             .collect();
         let processes = procfs::processes().into_iter().filter(Process::has_live_thread);
         let programs = processes.filter(|process| !is_part_of_homing(process)).filter_map(|process| {
             let Credentials { uid, gid, mut groups } = Credentials::of_process(process.pid).ok()?;
             groups.push(gid);
-            let uids = [process.uids[0], uid];
-            let is_program = uids != [0; 2] || has_login(process.pid) || in_tasks.contains(&process.pid);
-            is_program.then_some(Program { process, uids, groups })
+            let is_roots_program = || has_login(process.pid) || in_tasks.contains(&process.pid);
+            let uids =
+                [process.uids[0], uid].into_iter().filter(|uid| *uid != 0 || is_roots_program()).collect();
+            Some(Program { process, uids, groups })
         });
         programs.collect()
     }
@@ -55,23 +57,25 @@ impl Program {
 
 /// Ends the tasks that have not been suspended, as init is about to. Their handlers can then release locks before the last save.
 pub async fn terminate_running_tasks(records_dir: &Path) {
-    let terminate = async |task: StartedProcess| {
-        // The parent then reports the attempt as lost, whatever the program's status is.
-        if tree::signal_parent(&task, Signal::TERM).is_ok() {
+    let terminate = async |(record, task): (TaskRecord, StartedProcess)| {
+        if matches!(record.inspect(), Ok(RecordState::ParentAlive(_))) {
+            // The parent terminates the tree, and reports the attempt as lost. A second signal could abort a handler.
+            let _ = tree::signal_parent(&task, Signal::TERM);
+        } else {
             tree::ask_to_terminate(&task).await;
-            // What outlasts this is left to init, which may wait longer.
-            let _ = timeout(SIGTERM_GRACE_PERIOD, tree::kill_after(&task, 2 * SIGTERM_GRACE_PERIOD)).await;
         }
+        let _ =
+            timeout(SIGTERM_GRACE_PERIOD + KILL_TIMEOUT, tree::kill_after(&task, SIGTERM_GRACE_PERIOD)).await;
     };
     if !super::list_suspended(records_dir).is_empty() {
         join_all(running_tasks(records_dir).map(terminate)).await;
     }
 }
 
-fn running_tasks(records_dir: &Path) -> impl Iterator<Item = StartedProcess> {
+fn running_tasks(records_dir: &Path) -> impl Iterator<Item = (TaskRecord, StartedProcess)> {
     let records = TaskRecord::list(records_dir).into_iter().map(|(_, record)| record);
     let running = records.filter(|record| !has_no_process(record) && matches!(record.suspended(), Ok(None)));
-    running.filter_map(|record| record.read_started_process().ok()?)
+    running.filter_map(|record| record.read_started_process().ok()?.map(|started| (record, started)))
 }
 
 /// This includes the relay's port workers, which run as users. An upgrade may have replaced their executable.
@@ -93,6 +97,9 @@ fn has_login(pid: u32) -> bool {
     let login = procfs::read_small_file(&format!("/proc/{pid}/loginuid"));
     login.and_then(|text| text.trim().parse::<u32>().ok()).is_some_and(|uid| uid != u32::MAX)
 }
+
+/// How long a killed process may take to exit. One that waits for a file server may never do so.
+const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `UID_MIN` of login.defs(5) on all supported distributions.
 const USER_ID_MIN: u64 = 1000;

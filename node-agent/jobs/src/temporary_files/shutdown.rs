@@ -23,7 +23,7 @@ pub(super) fn save_all(records_dir: &Path, boot: &BootState) -> bool {
     if tasks.is_empty() {
         return true;
     }
-    if !boot.has_same_file_systems() {
+    if !boot.has_same_directories() {
         tracing::warn!(
             "/tmp or /dev/shm has been unmounted or replaced, so suspended jobs' files there are not saved"
         );

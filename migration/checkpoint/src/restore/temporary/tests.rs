@@ -30,6 +30,7 @@ fn work(root: &Path, files: &[(&str, i64)]) -> [TemporaryEntry; 1] {
         is_partial: false,
         lacks_listed_files: false,
         is_unreadable: false,
+        is_later: false,
     }]
 }
 

@@ -1,7 +1,7 @@
 //! Reads the temporary files of a suspended tree again before a reboot deletes them. Other programs may have changed them
 //! meanwhile, and a lock that they have released or a file that they have consumed must not come back.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -11,13 +11,10 @@ use itertools::Itertools;
 use machine::runs::FileId;
 use machine::user_files::PathFd;
 
-use super::files::{
-    Budget, LISTED_ENTRIES_MAX, LinkedFiles, Period, can_read_items, connect_twins, may_be_named_since,
-    own_names, read_items,
-};
+use super::files::{Budget, LinkedFiles, Period, can_read_items, connect_twins, read_items};
 use super::is_incomplete;
-use crate::description::{Description, Guess, SavedPath, TemporaryEntry, TemporaryItem};
-use crate::restore::{JOURNAL_PREFIX, may_be_cleaned, restored_paths, undo_reboot};
+use crate::description::{Description, Guess, TemporaryEntry, TemporaryItem};
+use crate::restore::{may_be_cleaned, undo_reboot};
 
 /// Returns the tree's entries as a resumption would find them now.
 pub(in crate::save) fn read_again(tree: &Description) -> io::Result<Vec<TemporaryEntry>> {
@@ -37,19 +34,8 @@ pub(in crate::save) fn read_again(tree: &Description) -> io::Result<Vec<Temporar
         .iter()
         .filter_map(|entry| if is_kept(entry) { Some(entry.clone()) } else { update.of(entry) })
         .collect();
-    if entries.iter().any(|entry| entry.is_named && has_changed(entry, tree)) {
-        entries.extend(update.new_entries());
-    }
     connect_twins(&mut entries, update.linked);
     Ok(entries)
-}
-
-/// Returns whether a file of the entry has been added, written or removed since the last save.
-fn has_changed(entry: &TemporaryEntry, tree: &Description) -> bool {
-    fn files(entry: &TemporaryEntry) -> BTreeMap<&SavedPath, (i64, i64)> {
-        present_items(entry).iter().map(|item| (&item.path, item.modified)).collect()
-    }
-    tree.temporary.iter().any(|saved| saved.path == entry.path && files(saved) != files(entry))
 }
 
 /// A directory that has been created again lists its files in another order.
@@ -92,37 +78,6 @@ impl Update<'_> {
             entry.items.push(TemporaryItem { is_deleted: true, content: Vec::new(), twin: None, ..top });
         }
         Some(entry).filter(|entry| !entry.items.is_empty())
-    }
-
-    /// Returns the other entries beside the tree's that have got their names during the suspension, as guesses. The program that has
-    /// released the tree's lock may have left its result there, or renamed a file.
-    fn new_entries(&mut self) -> Vec<TemporaryEntry> {
-        let known: HashSet<&Path> = self.tree.temporary.iter().map(|entry| entry.path.as_path()).collect();
-        // What a restore has created belongs to another job.
-        let (restored, mut entries) = (restored_paths(), Vec::new());
-        for parent in known.iter().filter_map(|path| path.parent()).sorted().dedup() {
-            let Ok(directory) = PathFd::locate(parent) else { continue };
-            let place = (parent, &directory);
-            let names = own_names(&directory).into_iter().flatten().take(LISTED_ENTRIES_MAX);
-            for name in names.filter(|name| !name.as_encoded_bytes().starts_with(JOURNAL_PREFIX.as_bytes())) {
-                let path = parent.join(&name);
-                let is_new = |file: PathFd| may_be_named_since(file.metadata(), self.tree.origin.unix_ms);
-                if known.contains(path.as_path())
-                    || restored.contains(&path.clone().into())
-                    || !directory.open_beneath(name.as_ref()).is_ok_and(is_new)
-                {
-                    continue;
-                }
-                let read = can_read_items(place, &name, &|_| true, self.budget)
-                    .then(|| read_items(place, &name, &|_| true, &mut self.budget, &mut self.linked).ok())
-                    .flatten();
-                // A socket has no items. For any other entry without them, the restore asks.
-                if read.as_ref().is_none_or(|items| !items.is_empty()) {
-                    entries.push(TemporaryEntry::guessed(path, read.unwrap_or_default()));
-                }
-            }
-        }
-        entries
     }
 
     /// Adds the saved items that the entry has lost, because the resumption decides about them. Those that were deleted before an
@@ -210,7 +165,7 @@ impl Update<'_> {
     }
 }
 
-fn present_items(entry: &TemporaryEntry) -> &[TemporaryItem] {
+pub(super) fn present_items(entry: &TemporaryEntry) -> &[TemporaryItem] {
     &entry.items[..entry.items.partition_point(|item| !item.is_deleted)]
 }
 
@@ -225,6 +180,7 @@ mod tests {
 
     use super::*;
     use crate::description::Origin;
+    use crate::save::temporary::later;
     use crate::save::temporary::writers::Writers;
 
     /// Returns a tree of this boot with the entry `work`, whose first update reads all of it.
@@ -240,6 +196,7 @@ mod tests {
             is_partial: false,
             lacks_listed_files: false,
             is_unreadable: false,
+            is_later: false,
         };
         let origin = Origin { boot_id: machine::procfs::boot_id(), ..Origin::default() };
         Description { origin, temporary: vec![entry], ..Description::default() }
@@ -346,18 +303,16 @@ mod tests {
     }
 
     #[test]
-    fn new_entries_are_taken_once_another_program_has_changed_one_of_the_tree() {
-        let root = tempfile::tempdir().unwrap();
-        let path = |name| root.path().join(name);
-        fs::write(path("work"), "result").unwrap();
-        let tree = suspended(root.path());
-        fs::File::create(path("large")).unwrap().set_len(40 << 20).unwrap();
-        assert_eq!(read_again(&tree).unwrap().len(), 1);
-        fs::rename(path("work"), path("done")).unwrap();
-        let new = read_again(&tree).unwrap().split_off(1).into_iter().sorted_by_key(|it| it.path.clone());
-        let new: Vec<_> = new.map(|entry| (entry.path, entry.guess, entry.items.len())).collect();
-        let guess = Some(Guess::Possible);
-        assert_eq!(new, [(path("done").into(), guess, 1), (path("large").into(), guess, 0)]);
+    fn later_entries_are_listed_once_another_program_has_changed_one_of_the_tree() {
+        let (root, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        fs::write(root.path().join("work"), "result").unwrap();
+        let (tree, paths) = (suspended(root.path()), [root.path().join("done"), other.path().join("new")]);
+        let list = || later::list(&tree, &read_again(&tree).unwrap(), [other.path()]);
+        fs::write(&paths[1], "").unwrap();
+        assert_eq!(list(), []);
+        fs::rename(root.path().join("work"), &paths[0]).unwrap();
+        let listed: HashSet<_> = list().into_iter().map(|entry| entry.path.as_path().to_owned()).collect();
+        assert_eq!(listed, paths.into());
     }
 
     #[test]
