@@ -330,7 +330,7 @@ pub(crate) struct TemporaryEntry {
     /// Whether the items are missing because of an error, and not because of their size.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_unreadable: bool,
-    /// Whether the items are missing because the entry is newer than the checkpoint. Only an update has such entries.
+    /// Whether the items are missing because the tree had not used the entry, which has changed since. Only an update has such entries.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_later: bool,
 }
@@ -373,7 +373,7 @@ impl TemporaryEntry {
     /// Returns why the entry has no items, as the words after "it is".
     pub(crate) fn omission(&self) -> Option<&'static str> {
         let why = match (self.is_later, self.is_unreadable) {
-            (true, _) => "created or renamed during the suspension",
+            (true, _) => "created or changed during the suspension",
             (false, true) => "partly unreadable",
             (false, false) => "too large to be saved",
         };

@@ -43,7 +43,7 @@ pub use files::{FileState, GrownOutput};
 pub(crate) use journal_file::JOURNAL_PREFIX;
 pub use temporary::{DeletedFiles, create_temporary_files};
 pub(crate) use temporary::{
-    EarlierRestores, earlier_restores, keep_from_cleaners, may_be_cleaned, restored_paths, undo_reboot,
+    EarlierRestores, earlier_restores, keep_from_cleaners, may_be_cleaned, undo_reboot,
 };
 
 /// Why a tree cannot be restored.

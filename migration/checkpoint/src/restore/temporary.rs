@@ -15,6 +15,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use machine::exit::error_chain;
+use machine::procfs;
 use machine::user_files::PathFd;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -86,6 +87,12 @@ fn identity(found: &fs::Metadata) -> Identity {
     (found.ino(), found.created().ok())
 }
 
+fn is_from_an_earlier_boot(found: &fs::Metadata) -> bool {
+    let boot =
+        Origin::own_init_start_ticks().map(|ticks| Duration::from_millis(procfs::start_unix_ms(ticks)));
+    found.created().ok().zip(boot).is_some_and(|(birth, boot)| birth < UNIX_EPOCH + boot)
+}
+
 /// The extent of the temporary files in one checkpoint.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Snapshot {
@@ -134,11 +141,15 @@ pub(super) fn find_outdated(tree: &Description) -> Lacking {
         entry.is_born_after(&tree.origin) == Some(false) && !created.contains(&entry.path)
     };
     let saved = tree.temporary.iter().filter(|entry| !entry.items.is_empty() && !tree.origin.is_this_boot());
-    saved.filter(|entry| !has_survived(entry)).map(|entry| (entry.path.clone(), Obstacle::Outdated)).collect()
+    let obstacle = |entry: &TemporaryEntry| {
+        let is_missing = entry.may_be_used() && entry.path.as_path().symlink_metadata().is_err();
+        (entry.path.clone(), if is_missing { Obstacle::Deleted } else { Obstacle::Outdated })
+    };
+    saved.filter(|entry| !has_survived(entry)).map(obstacle).collect()
 }
 
 /// Returns the paths that this user's restores have created in this boot.
-pub(crate) fn restored_paths() -> BTreeSet<SavedPath> {
+fn restored_paths() -> BTreeSet<SavedPath> {
     let journal = PathFd::open_trusted("/".as_ref()).ok().and_then(|root| read_journal(&root));
     journal.unwrap_or_default().created.into_keys().collect()
 }
@@ -449,7 +460,11 @@ impl Journal {
                 || entry.is_directory_born_after(&found, origin.unix_ms)),
             (Err(_), None) if entry.has_directory() => Ok(true),
             (Err(_), None) => Err(Obstacle::NoDirectory),
-            (Ok(_), Some(_)) if entry.is_later => Ok(false),
+            // Unless another job has saved it or it has survived, a login may only have created it again.
+            (Ok(found), Some(why)) if entry.is_later => {
+                let is_whole = self.created.contains_key(&entry.path) || is_from_an_earlier_boot(&found);
+                if is_whole { Ok(false) } else { Err(Obstacle::Gone(why)) }
+            }
             (Ok(found), Some(_)) if self.identities.get(&entry.path) != Some(&identity(&found)) => Ok(false),
             (Ok(_), Some(why)) => Err(Obstacle::Replaced(why)),
             (Err(_), Some(why)) => Err(Obstacle::Gone(why)),

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{Suspended, list_suspended, set_marks};
 use crate::record::Mark;
 
-/// What saves the temporary files for the last time in a boot.
+/// The program that saves the temporary files for the last time in a boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum LastSaver {
     /// The agent, at its shutdown.

@@ -5,10 +5,10 @@ use std::ffi::{OsStr, OsString};
 use std::fs::Metadata;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use itertools::Itertools;
 use machine::user_files::PathFd;
@@ -105,7 +105,8 @@ impl Period {
     /// Returns whether a process can have changed or read the file in the period, or moved the directory.
     pub(super) fn may_be_touched(self, file: &Metadata) -> bool {
         if file.is_dir() {
-            self.has_changed(file) && may_be_moved(file)
+            // A change of its entries sets both times.
+            self.has_changed(file) && (file.ctime(), file.ctime_nsec()) != fingerprint::modified(file)
         } else {
             self.has_changed(file) || self.may_be_read(file)
         }
@@ -137,18 +138,16 @@ pub fn is_read_since(file: &Metadata, unix_s: i64) -> bool {
     is_read_since_change(file) && file.atime() >= unix_s - DAY_S
 }
 
-/// Returns whether a file may have been created or moved since then. New files in an older directory do not count.
-pub(super) fn may_be_named_since(file: &Metadata, unix_ms: u64) -> bool {
-    let since_ms = unix_ms.saturating_sub(CLOCK_TICK_MS);
-    let is_born =
-        file.created().ok().is_none_or(|birth| birth >= UNIX_EPOCH + Duration::from_millis(since_ms));
-    file.ctime() * 1000 + file.ctime_nsec() / 1_000_000 >= since_ms.cast_signed()
-        && (!file.is_dir() || is_born || may_be_moved(file))
-}
-
-/// A change of a directory's entries sets both of these times.
-fn may_be_moved(directory: &Metadata) -> bool {
-    (directory.ctime(), directory.ctime_nsec()) != fingerprint::modified(directory)
+/// Returns whether a file at or below an entry may have been created, moved or written since then. Sockets do not count.
+pub(super) fn has_changed_since(directory: &PathFd, name: &OsStr, unix_ms: u64) -> bool {
+    let since_ms = unix_ms.saturating_sub(CLOCK_TICK_MS).cast_signed();
+    let has_changed = |file: &Metadata| {
+        !file.file_type().is_socket() && file.ctime() * 1000 + file.ctime_nsec() / 1_000_000 >= since_ms
+    };
+    let mut files = walk(directory, name).enumerate();
+    files.any(|(count, found)| {
+        count == LISTED_ENTRIES_MAX || found.is_ok_and(|(_, file)| has_changed(file.metadata()))
+    })
 }
 
 fn is_read_since_change(file: &Metadata) -> bool {

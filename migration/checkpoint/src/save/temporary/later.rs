@@ -1,18 +1,17 @@
-//! Lists the entries that have appeared while a tree was suspended, if it may depend on them.
+//! Lists the other entries that have appeared or changed while a tree was suspended, if it may depend on them.
 //!
 //! The program that has released the tree's lock may have left its result in a new file, or renamed one. They are not saved, because
 //! they may as well be the locks of programs that the shutdown has killed. The restore asks before it does without them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
 use machine::user_files::PathFd;
 
-use super::files::{LISTED_ENTRIES_MAX, may_be_named_since, own_names};
+use super::files::{LISTED_ENTRIES_MAX, has_changed_since, own_names};
 use super::update::present_items;
 use crate::description::{Description, SavedPath, TemporaryEntry};
-use crate::restore::{JOURNAL_PREFIX, restored_paths};
+use crate::restore::JOURNAL_PREFIX;
 
 /// Searches `directories`, and those of the tree's entries. `present` is the state of these entries now.
 pub(in crate::save) fn list<'a>(
@@ -23,22 +22,19 @@ pub(in crate::save) fn list<'a>(
     if files(&tree.temporary) == files(present) {
         return Vec::new();
     }
-    // What a restore has created belongs to another job.
-    let mut known = restored_paths();
-    known.extend(present.iter().map(|entry| entry.path.clone()));
+    let known: BTreeSet<&Path> = present.iter().map(|entry| entry.path.as_path()).collect();
     let parents = tree.temporary.iter().filter_map(|entry| entry.path.as_path().parent());
-    let is_later = |file: PathFd| {
-        !file.metadata().file_type().is_socket() && may_be_named_since(file.metadata(), tree.origin.unix_ms)
-    };
     let mut later = Vec::new();
     for parent in parents.chain(directories).collect::<BTreeSet<_>>() {
         let Ok(directory) = PathFd::locate(parent) else { continue };
         let names = own_names(&directory).into_iter().flatten().take(LISTED_ENTRIES_MAX);
         let names = names.filter(|name| !name.as_encoded_bytes().starts_with(JOURNAL_PREFIX.as_bytes()));
-        let names = names.filter(|name| directory.open_beneath(name.as_ref()).is_ok_and(is_later));
-        let entries =
-            names.map(|name| TemporaryEntry { is_later: true, ..TemporaryEntry::guessed(parent.join(name)) });
-        later.extend(entries.filter(|entry| !known.contains(&entry.path)).take(LATER_ENTRIES_MAX));
+        let names = names.filter(|name| {
+            !known.contains(parent.join(name).as_path())
+                && has_changed_since(&directory, name, tree.origin.unix_ms)
+        });
+        let paths = names.take(LATER_ENTRIES_MAX).map(|name| parent.join(name));
+        later.extend(paths.map(|path| TemporaryEntry { is_later: true, ..TemporaryEntry::guessed(path) }));
     }
     later
 }
