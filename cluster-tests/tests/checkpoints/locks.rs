@@ -141,16 +141,17 @@ pub(super) fn after_the_agents_end() {
 pub(super) fn renamed() {
     let mut lab = cluster(1, NO_BALANCING);
     let shell = Shell::on_disk(&lab, "renamed");
-    shell.run("mkdir -p /dev/shm/old/results");
-    wait_until_aged(&shell, "/dev/shm/old/results");
+    run_as(User::Root, &shell, "mkdir -m 1777 /dev/shm/site");
+    shell.run("mkdir -p /dev/shm/site/old/results");
+    wait_until_aged(&shell, "/dev/shm/site/old/results");
     let other = suspend(User::Worker, &shell, "other", "echo 1 >/tmp/other; PAUSE; cat /tmp/other");
     let id = suspend(
         User::Worker,
         &shell,
         "job",
-        "echo 2 >/tmp/part; PAUSE; cd /; cat d?v/shm/old/results/whole || echo none",
+        "echo 2 >/tmp/part; PAUSE; cd /; cat d?v/shm/site/old/results/whole || echo none",
     );
-    shell.run("mv /tmp/part /dev/shm/old/results/whole");
+    shell.run("mv /tmp/part /dev/shm/site/old/results/whole");
     shut_down(&lab);
     reboot(&mut lab);
     let shell = Shell::on_disk(&lab, "renamed");
@@ -160,7 +161,7 @@ pub(super) fn renamed() {
         &shell,
         &format!("homing resume {id}"),
         6,
-        "/dev/shm/old (it is gone, and was created or changed",
+        "/dev/shm/site/old (it is gone, and was created or changed",
     );
     assert_eq!(finish(User::Worker, &shell, &id), "none");
 }

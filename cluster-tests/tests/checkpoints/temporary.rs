@@ -191,21 +191,22 @@ pub(super) fn of_others() {
         (shell.wait(&younger), shell.run(&format!("homing logs {younger}"))),
         (0, "added\ncount".into())
     );
-    // A long list is in a file.
-    let held = shell.run(&format!(
-        "sh -c '! homing resume {crowded} 2>&1 && find /tmp -maxdepth 1 -name \"*-lacks-*\" | xargs -r cat'"
-    ));
-    assert!(held.contains("/tmp/mine (only a part"), "{held}");
+    let assert_held = |id: &str, reason: &str| {
+        // A long list is in a file.
+        let lists = "find /tmp -maxdepth 1 -name \"*-lacks-*\" -exec cat {} \\; -delete";
+        let held = shell.run(&format!("sh -c 'homing resume {id} 2>&1; echo status $?; {lists}'"));
+        assert!(held.contains(reason) && held.contains("status 6"), "{held}");
+    };
+    assert_held(&crowded, "/tmp/mine (only a part");
+    // The program that has changed their files may have left its result in that directory.
+    for id in [&changed, &alone] {
+        assert_held(id, "/tmp/mine (it is gone, and was created or changed");
+    }
     shell.run(&format!("homing resume {changed} {alone} {crowded} {stated}"));
-    assert_fails(
-        &shell,
-        &format!("homing resume {below}"),
-        6,
-        "may need /tmp/project (it is gone, and was another",
-    );
-    assert_fails(&shell, &format!("homing resume {above}"), 6, "may need /tmp/open (only a part");
-    assert_fails(&shell, &format!("homing resume {listing}"), 6, "may need /tmp/batch (it is gone");
-    assert_fails(&shell, &format!("homing resume {unseen}"), 6, "may need /tmp/input (it is gone");
+    assert_held(&below, "/tmp/project (it is gone, and was another");
+    assert_held(&above, "/tmp/open (only a part");
+    assert_held(&listing, "/tmp/batch (it is gone");
+    assert_held(&unseen, "/tmp/input (it is gone");
     run_as(User::Colleague, &shell, prepare);
     shell.run("sh -c 'echo 2 >/tmp/project/mine'");
     shell.run(&format!("homing resume {below} {above} {listing} {unseen}"));

@@ -63,6 +63,9 @@ struct Journal {
     /// Root's copy of those.
     #[serde(skip)]
     recreated_list: Option<fs::File>,
+    /// The entries that have been created with all their files.
+    #[serde(default)]
+    whole: BTreeSet<SavedPath>,
 }
 
 /// The first try to restore a program from an earlier boot. It has used no other entries than these before then.
@@ -435,6 +438,8 @@ impl Journal {
                     if has_created {
                         self.note_recreated(entry);
                     }
+                    self.whole
+                        .extend((!entry.is_partial && !entry.lacks_listed_files).then(|| entry.path.clone()));
                     present.push(entry);
                 }
                 Err(error) => {
@@ -460,9 +465,9 @@ impl Journal {
                 || entry.is_directory_born_after(&found, origin.unix_ms)),
             (Err(_), None) if entry.has_directory() => Ok(true),
             (Err(_), None) => Err(Obstacle::NoDirectory),
-            // Unless another job has saved it or it has survived, a login may only have created it again.
+            // A login may have created it again, or another job a part of it.
             (Ok(found), Some(why)) if entry.is_later => {
-                let is_whole = self.created.contains_key(&entry.path) || is_from_an_earlier_boot(&found);
+                let is_whole = self.whole.contains(&entry.path) || is_from_an_earlier_boot(&found);
                 if is_whole { Ok(false) } else { Err(Obstacle::Gone(why)) }
             }
             (Ok(found), Some(_)) if self.identities.get(&entry.path) != Some(&identity(&found)) => Ok(false),

@@ -75,6 +75,19 @@ fn an_entry_is_outdated_unless_it_has_survived_the_reboot() {
 }
 
 #[test]
+fn a_later_entry_is_present_only_if_another_job_has_brought_all_of_it_back() {
+    for is_partial in [false, true] {
+        let root = tempfile::tempdir().unwrap();
+        let (mut other, mut journal) = (suspended(root.path(), false, 1), Journal::default());
+        other.temporary[0].is_partial = is_partial;
+        journal.resume(&other);
+        let later = TemporaryEntry { is_later: true, ..TemporaryEntry::guessed(root.path().join("work")) };
+        let tree = Description { temporary: vec![later], ..suspended(root.path(), false, 2) };
+        assert_eq!(journal.resume(&tree), ["work"][..usize::from(is_partial)]);
+    }
+}
+
+#[test]
 fn a_directory_is_filled_only_if_it_has_been_created_again() {
     let later = machine::clock::unix_ms() + 1_000_000;
     for (unix_ms, expected) in [(3000, &["file 2"][..]), (later, &[])] {

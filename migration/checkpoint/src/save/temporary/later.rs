@@ -4,18 +4,18 @@
 //! they may as well be the locks of programs that the shutdown has killed. The restore asks before it does without them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use machine::user_files::PathFd;
 
-use super::files::{LISTED_ENTRIES_MAX, has_changed_since, own_names};
+use super::files::{LISTED_ENTRIES_MAX, has_changed_since, own_names, roots_directories};
 use super::update::present_items;
 use crate::description::{Description, SavedPath, TemporaryEntry};
 use crate::restore::JOURNAL_PREFIX;
 
-/// Searches `directories`, and those of the tree's entries. `present` is the state of these entries now.
+/// Searches `directories`, root's directories in them, and those of the tree's entries. `present` is the state of these entries now.
 pub(in crate::save) fn list<'a>(
-    tree: &'a Description,
+    tree: &Description,
     present: &[TemporaryEntry],
     directories: impl IntoIterator<Item = &'a Path>,
 ) -> Vec<TemporaryEntry> {
@@ -24,8 +24,14 @@ pub(in crate::save) fn list<'a>(
     }
     let known: BTreeSet<&Path> = present.iter().map(|entry| entry.path.as_path()).collect();
     let parents = tree.temporary.iter().filter_map(|entry| entry.path.as_path().parent());
+    let mut parents: BTreeSet<PathBuf> = parents.map(Path::to_owned).collect();
+    for top in directories {
+        parents.insert(top.to_owned());
+        let opened = PathFd::locate(top);
+        parents.extend(opened.iter().flat_map(roots_directories).map(|(name, _)| top.join(name)));
+    }
     let mut later = Vec::new();
-    for parent in parents.chain(directories).collect::<BTreeSet<_>>() {
+    for parent in &parents {
         let Ok(directory) = PathFd::locate(parent) else { continue };
         let names = own_names(&directory).into_iter().flatten().take(LISTED_ENTRIES_MAX);
         let names = names.filter(|name| !name.as_encoded_bytes().starts_with(JOURNAL_PREFIX.as_bytes()));
@@ -33,7 +39,10 @@ pub(in crate::save) fn list<'a>(
             !known.contains(parent.join(name).as_path())
                 && has_changed_since(&directory, name, tree.origin.unix_ms)
         });
-        let paths = names.take(LATER_ENTRIES_MAX).map(|name| parent.join(name));
+        // The last name stands for all further ones.
+        let names = names.take(LATER_ENTRIES_MAX).enumerate();
+        let paths = names
+            .map(|(index, name)| parent.join(if index + 1 < LATER_ENTRIES_MAX { name } else { "*".into() }));
         later.extend(paths.map(|path| TemporaryEntry { is_later: true, ..TemporaryEntry::guessed(path) }));
     }
     later
@@ -46,5 +55,5 @@ fn files(entries: &[TemporaryEntry]) -> BTreeMap<SavedPath, (i64, i64)> {
         .collect()
 }
 
-/// Maximum number of entries that are listed for one directory. The first one already holds the job.
-const LATER_ENTRIES_MAX: usize = 100;
+/// Maximum number of entries that are listed for one directory.
+const LATER_ENTRIES_MAX: usize = 1000;
