@@ -50,7 +50,7 @@ pub(super) fn through_reboots() {
 /// A release that may not have been saved holds each job of that user, because the lock comes back for all of them.
 pub(super) fn without_a_final_save() {
     let mut lab = cluster(1, NO_BALANCING);
-    for name in ["cut", "crash", "restart", "unwritable", "program", "writer"] {
+    for name in ["cut", "crash", "restart", "unwritable", "program", "writer", "cron", "systemd"] {
         let shell = Shell::on_disk(&lab, name);
         let (script, release) =
             (format!(": </tmp/{name}/lock; PAUSE; ls /tmp/{name}"), format!("rm /tmp/{name}/lock"));
@@ -76,6 +76,16 @@ pub(super) fn without_a_final_save() {
                 lab.node(1).start_agent().unwrap();
             }
             "unwritable" => _ = lab.node(1).run(&["mkdir", &obstacle]).unwrap(),
+            "cron" | "systemd" => {
+                let cron =
+                    "cp /bin/sleep cron; setsid -f ./cron infinity >&- 2>&-; until pgrep -x cron; do :; done";
+                run_as(
+                    User::Root,
+                    &shell,
+                    if name == "cron" { cron } else { "mkdir -p /run/systemd/system" },
+                );
+                shut_down(&lab);
+            }
             _ => shut_down(&lab),
         }
         match last {
@@ -137,33 +147,37 @@ pub(super) fn after_the_agents_end() {
     assert_eq!(finish(User::Colleague, &shell, &slow), "1");
 }
 
-/// A file of one job is renamed during its suspension. The new name does not come back, so only that job is held.
+/// A file of a job is renamed during its suspension. The new name does not come back, so only that job is held.
 pub(super) fn renamed() {
     let mut lab = cluster(1, NO_BALANCING);
-    let shell = Shell::on_disk(&lab, "renamed");
-    run_as(User::Root, &shell, "mkdir -m 1777 /dev/shm/site");
-    shell.run("mkdir -p /dev/shm/site/old/results");
-    wait_until_aged(&shell, "/dev/shm/site/old/results");
-    let other = suspend(User::Worker, &shell, "other", "echo 1 >/tmp/other; PAUSE; cat /tmp/other");
-    let id = suspend(
-        User::Worker,
-        &shell,
-        "job",
-        "echo 2 >/tmp/part; PAUSE; cd /; cat d?v/shm/site/old/results/whole || echo none",
-    );
-    shell.run("mv /tmp/part /dev/shm/site/old/results/whole");
-    shut_down(&lab);
-    reboot(&mut lab);
-    let shell = Shell::on_disk(&lab, "renamed");
-    shell.stop();
-    assert_eq!(finish(User::Worker, &shell, &other), "1");
-    assert_fails(
-        &shell,
-        &format!("homing resume {id}"),
-        6,
-        "/dev/shm/site/old (it is gone, and was created or changed",
-    );
-    assert_eq!(finish(User::Worker, &shell, &id), "none");
+    // The owner and mode of the shared directory, its path, and the entry that the reason names.
+    for (index, (owner, mode, shared, named)) in [
+        (User::Root, 1777, "site", "site/old"),
+        (User::Root, 1777, "site/lab/all", "site/lab/all/old"),
+        (User::Colleague, 1777, "theirs", "theirs/old"),
+        (User::Colleague, 1733, "box", "box/*"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let (name, results) = (format!("renamed-{index}"), format!("shm/{shared}/old/results"));
+        let shell = Shell::on_disk(&lab, &name);
+        run_as(owner, &shell, &format!("mkdir -p -m {mode} /dev/shm/{shared}"));
+        shell.run(&format!("mkdir -p /dev/{results}"));
+        wait_until_aged(&shell, &format!("/dev/{results}"));
+        let other = suspend(User::Worker, &shell, "other", "echo 1 >/tmp/other; PAUSE; cat /tmp/other");
+        let script = format!("echo 2 >/tmp/part; PAUSE; cd /; cat d?v/{results}/whole || echo none");
+        let id = suspend(User::Worker, &shell, "job", &script);
+        shell.run(&format!("mv /tmp/part /dev/{results}/whole"));
+        shut_down(&lab);
+        reboot(&mut lab);
+        let shell = Shell::on_disk(&lab, &name);
+        shell.stop();
+        assert_eq!(finish(User::Worker, &shell, &other), "1");
+        let reason = format!("/dev/shm/{named} (it is gone, and was created or changed");
+        assert_fails(&shell, &format!("homing resume {id}"), 6, &reason);
+        assert_eq!(finish(User::Worker, &shell, &id), "none");
+    }
 }
 
 /// A name that one user has released, and another has taken, goes to the latter after a power cut.

@@ -327,12 +327,24 @@ pub(crate) struct TemporaryEntry {
     /// the entry has files of other users.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) lacks_listed_files: bool,
-    /// Whether the items are missing because of an error, and not because of their size.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_unreadable: bool,
-    /// Whether the items are missing because the tree had not used the entry, which has changed since. Only an update has such entries.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_later: bool,
+    /// Why the items are missing, if they are.
+    #[serde(default, skip_serializing_if = "Omission::is_default")]
+    pub(crate) omission: Omission,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Omission {
+    #[default]
+    TooLarge,
+    Unreadable,
+    /// The tree had not used the entry, which has changed since. Only an update has such entries.
+    Later,
+}
+
+impl Omission {
+    fn is_default(&self) -> bool {
+        *self == Omission::default()
+    }
 }
 
 /// How probably a tree has used an entry, where the agent's record does not show it. A later variant is more probable.
@@ -355,8 +367,7 @@ impl TemporaryEntry {
             guess: Some(Guess::Possible),
             is_partial: false,
             lacks_listed_files: false,
-            is_unreadable: false,
-            is_later: false,
+            omission: Omission::default(),
             items: Vec::new(),
         }
     }
@@ -372,10 +383,10 @@ impl TemporaryEntry {
 
     /// Returns why the entry has no items, as the words after "it is".
     pub(crate) fn omission(&self) -> Option<&'static str> {
-        let why = match (self.is_later, self.is_unreadable) {
-            (true, _) => "created or changed during the suspension",
-            (false, true) => "partly unreadable",
-            (false, false) => "too large to be saved",
+        let why = match self.omission {
+            Omission::TooLarge => "too large to be saved",
+            Omission::Unreadable => "partly unreadable",
+            Omission::Later => "created or changed during the suspension",
         };
         self.items.is_empty().then_some(why)
     }

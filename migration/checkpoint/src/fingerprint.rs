@@ -60,6 +60,10 @@ pub(crate) fn modified(metadata: &Metadata) -> (i64, i64) {
     (metadata.mtime(), metadata.mtime_nsec())
 }
 
+pub(crate) fn changed_unix_ms(file: &Metadata) -> i64 {
+    file.ctime() * 1000 + file.ctime_nsec() / 1_000_000
+}
+
 /// Returns the digest of a file's first `size` bytes, or of both ends of those.
 fn digest_of(file: &File, size: u64, is_whole: bool) -> io::Result<u64> {
     let end = if is_whole { size } else { size.min(END_BYTES) };

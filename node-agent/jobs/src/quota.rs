@@ -14,7 +14,6 @@ use machine::units::format_mib;
 
 use crate::output::{OutputSegment, blocks_to_leave_free};
 use crate::record::TaskRecord;
-use crate::tree;
 
 /// Enforces the per-user disk quota for one directory of task records.
 #[derive(Debug)]
@@ -103,7 +102,7 @@ impl DiskQuota {
             let is_over = job.task_result(task.index).is_some()
                 || job.stored_task(task.index).is_some_and(|task| attempt < task.attempt);
             let cached = cache.get(record.dir()).copied();
-            let is_finished = cached.is_some() || (is_over && has_no_process(&record));
+            let is_finished = cached.is_some() || (is_over && record.has_no_process());
             if is_finished && cached.is_none() {
                 // The queue ends a suspended task without its home.
                 record.remove_checkpoint();
@@ -155,17 +154,6 @@ impl UserDiskUsage {
         }
         freed
     }
-}
-
-/// Returns whether no process of an attempt is running. Descendants that outlive the program still write output, and
-/// `cancel` finds them through the record.
-pub(crate) fn has_no_process(record: &TaskRecord) -> bool {
-    let has_leftovers = || {
-        record.status().ok().flatten().is_some_and(|status| status.has_leftovers)
-            && matches!(record.read_started_process(), Ok(Some(started)) if tree::has_processes(&started))
-    };
-    let has_parent = matches!(record.lock(), Ok(None));
-    !has_parent && !has_leftovers()
 }
 
 fn measure_record(dir: &Path) -> RecordSize {

@@ -51,6 +51,7 @@ use transport::wire::stored;
 
 use crate::launch::Launch;
 use crate::step::RecordPhase;
+use crate::tree;
 use crate::usage::HomeUsage;
 
 mod started;
@@ -321,6 +322,17 @@ impl TaskRecord {
             Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Returns whether no process of the attempt is running. Descendants that outlive the program still write output, and
+    /// `cancel` finds them through the record.
+    pub(crate) fn has_no_process(&self) -> bool {
+        let has_leftovers = || {
+            self.status().ok().flatten().is_some_and(|status| status.has_leftovers)
+                && matches!(self.read_started_process(), Ok(Some(started)) if tree::has_processes(&started))
+        };
+        let has_parent = matches!(self.lock(), Ok(None));
+        !has_parent && !has_leftovers()
     }
 
     /// Reads the record's `launch` file, which describes the program to start.

@@ -55,6 +55,12 @@ impl Boot {
         Boot { id: procfs::boot_id(), init_start_ticks: Origin::own_init_start_ticks() }
     }
 
+    /// Returns when the present boot began.
+    #[must_use]
+    pub fn start_unix_ms() -> Option<u64> {
+        Origin::own_init_start_ticks().map(procfs::start_unix_ms)
+    }
+
     /// Returns whether both are the same boot, as far as is known.
     #[must_use]
     pub fn is_same(&self, other: &Boot) -> bool {

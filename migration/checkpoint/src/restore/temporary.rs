@@ -15,7 +15,6 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use machine::exit::error_chain;
-use machine::procfs;
 use machine::user_files::PathFd;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -24,7 +23,9 @@ use super::RestoreError;
 use super::doubts::Obstacle;
 use super::files::file_error;
 use super::journal_file::{find_journal, open_journal};
-use crate::description::{Boot, Description, Guess, Origin, SavedPath, TemporaryEntry, TemporaryItem};
+use crate::description::{
+    Boot, Description, Guess, Omission, Origin, SavedPath, TemporaryEntry, TemporaryItem,
+};
 use crate::file::{CheckpointFile, overwrite};
 use crate::fingerprint::modified;
 use crate::ownership::is_own;
@@ -91,8 +92,7 @@ fn identity(found: &fs::Metadata) -> Identity {
 }
 
 fn is_from_an_earlier_boot(found: &fs::Metadata) -> bool {
-    let boot =
-        Origin::own_init_start_ticks().map(|ticks| Duration::from_millis(procfs::start_unix_ms(ticks)));
+    let boot = Boot::start_unix_ms().map(Duration::from_millis);
     found.created().ok().zip(boot).is_some_and(|(birth, boot)| birth < UNIX_EPOCH + boot)
 }
 
@@ -404,6 +404,7 @@ impl Journal {
     fn forget(&mut self, entry: &SavedPath) {
         self.recreated_unix_ms.remove(entry);
         self.identities.remove(entry);
+        self.whole.remove(entry);
         self.created.retain(|path, _| !path.as_path().starts_with(entry.as_path()));
         self.snapshots.iter_mut().for_each(|snapshot| _ = snapshot.entries.remove(entry));
     }
@@ -466,7 +467,7 @@ impl Journal {
             (Err(_), None) if entry.has_directory() => Ok(true),
             (Err(_), None) => Err(Obstacle::NoDirectory),
             // A login may have created it again, or another job a part of it.
-            (Ok(found), Some(why)) if entry.is_later => {
+            (Ok(found), Some(why)) if entry.omission == Omission::Later => {
                 let is_whole = self.whole.contains(&entry.path) || is_from_an_earlier_boot(&found);
                 if is_whole { Ok(false) } else { Err(Obstacle::Gone(why)) }
             }

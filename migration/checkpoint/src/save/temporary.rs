@@ -13,13 +13,13 @@ use machine::user_files::PathFd;
 use rustix::fs::OFlags;
 
 use crate::TEMPORARY_DIRECTORIES;
-use crate::description::{Description, Guess, Object, Process, SavedPath, TemporaryEntry};
-use crate::restore::{EarlierRestores, JOURNAL_PREFIX, earlier_restores};
+use crate::description::{Description, Guess, Object, Omission, Process, SavedPath, TemporaryEntry};
+use crate::restore::{EarlierRestores, earlier_restores};
 use evidence::Evidence;
 pub(super) use evidence::History;
 pub use files::is_read_since;
 use files::{
-    Activity, Budget, LISTED_ENTRIES_MAX, LinkedFiles, Period, connect_twins, has_foreign_files, own_names,
+    Activity, Budget, LISTED_ENTRIES_MAX, LinkedFiles, Period, connect_twins, entry_names, has_foreign_files,
     read_items, roots_directories,
 };
 use foreign::NamedPaths;
@@ -223,8 +223,7 @@ fn is_incomplete(entry: &TemporaryEntry, directory: &PathFd, name: &OsStr, life:
 impl Directory {
     /// Returns `None` if the user has no entry there.
     fn list(path: PathBuf, opened: PathFd) -> Option<Directory> {
-        let all = own_names(&opened).ok()?.map(OsString::into_vec);
-        let mut all = all.filter(|name| !name.starts_with(JOURNAL_PREFIX.as_bytes()));
+        let mut all = entry_names(&opened).map(OsString::into_vec);
         let names: Vec<_> = all.by_ref().take(LISTED_ENTRIES_MAX).collect();
         let function = (path.as_os_str() == "/dev/shm").then_some("shm_open");
         (!names.is_empty()).then(|| Directory {
@@ -261,7 +260,10 @@ impl Directory {
             Err(_) if !evidence.needs_all_files() => (read(is_touched), true),
             whole => (whole, false),
         };
-        let is_unreadable = read.as_ref().is_err_and(|error| error.kind() != ErrorKind::FileTooLarge);
+        let omission = match &read {
+            Err(error) if error.kind() != ErrorKind::FileTooLarge => Omission::Unreadable,
+            _ => Omission::TooLarge,
+        };
         let items = read.unwrap_or_default();
         (!items.is_empty() || evidence != Evidence::Guessed(Guess::Unlikely)).then(|| TemporaryEntry {
             path: self.path.join(name).into(),
@@ -269,8 +271,7 @@ impl Directory {
             guess: evidence.guess(),
             is_partial,
             lacks_listed_files: false,
-            is_unreadable,
-            is_later: false,
+            omission,
             items,
         })
     }

@@ -106,7 +106,7 @@ fn mark_outdated(tasks: Vec<&Suspended>) {
 fn is_from_this_boot(task: &Suspended) -> bool {
     let started = task.record.read_started_process().ok().flatten();
     started.is_some_and(|started| started.boot_id == procfs::boot_id())
-        && procfs::process(1_u32).is_some_and(|init| procfs::start_unix_ms(init.start_ticks) < task.unix_ms)
+        && Boot::start_unix_ms().is_some_and(|start| start < task.unix_ms)
 }
 
 const BOOT_FILE: &str = "boot";

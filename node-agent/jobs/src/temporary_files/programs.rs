@@ -12,7 +12,6 @@ use migration::arrive::init::FAMILY_UID_BASE;
 use rustix::process::Signal;
 use tokio::time::timeout;
 
-use crate::quota::has_no_process;
 use crate::record::{RecordState, StartedProcess, TaskRecord};
 use crate::tree::{self, SIGTERM_GRACE_PERIOD};
 
@@ -55,6 +54,12 @@ impl Program {
     }
 }
 
+/// Returns a service of root that can still start a program for any user.
+pub(super) fn find_launcher() -> Option<Process> {
+    let is_launcher = |process: &Process| process.uids[0] == 0 && LAUNCHERS.contains(&process.comm.as_str());
+    procfs::processes().into_iter().filter(Process::has_live_thread).find(is_launcher)
+}
+
 /// Ends the tasks that have not been suspended, as init is about to. Their handlers can then release locks before the last save.
 pub async fn terminate_running_tasks(records_dir: &Path) {
     let terminate = async |(record, task): (TaskRecord, StartedProcess)| {
@@ -74,7 +79,7 @@ pub async fn terminate_running_tasks(records_dir: &Path) {
 
 fn running_tasks(records_dir: &Path) -> impl Iterator<Item = (TaskRecord, StartedProcess)> {
     let records = TaskRecord::list(records_dir).into_iter().map(|(_, record)| record);
-    let running = records.filter(|record| !has_no_process(record) && matches!(record.suspended(), Ok(None)));
+    let running = records.filter(|record| !record.has_no_process() && matches!(record.suspended(), Ok(None)));
     running.filter_map(|record| record.read_started_process().ok()?.map(|started| (record, started)))
 }
 
@@ -97,6 +102,24 @@ fn has_login(pid: u32) -> bool {
     let login = procfs::read_small_file(&format!("/proc/{pid}/loginuid"));
     login.and_then(|text| text.trim().parse::<u32>().ok()).is_some_and(|uid| uid != u32::MAX)
 }
+
+/// The names of the services for timed commands and for logins.
+const LAUNCHERS: [&str; 14] = [
+    "cron",
+    "crond",
+    "anacron",
+    "fcron",
+    "atd",
+    "sshd",
+    "sshd-session",
+    "dropbear",
+    "inetd",
+    "xinetd",
+    "login",
+    "getty",
+    "agetty",
+    "mingetty",
+];
 
 /// How long a killed process may take to exit. One that waits for a file server may never do so.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,7 +1,7 @@
 //! Saves the temporary files of suspended tasks for the last time in a boot.
 //!
-//! The saved state is [final](Mark::Final) only if no program is left that could still change the files. A program that init
-//! terminates later may release a lock in its last moment.
+//! The saved state is [final](Mark::Final) only if no program is left that could still change the files, and no service that could
+//! start one. A program that init terminates later may release a lock in its last moment.
 
 use std::fs::File;
 use std::io;
@@ -9,10 +9,11 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use checkpoint::save::helper::Writers;
+use machine::cgroup::is_systemd_booted;
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use super::boot::BootState;
-use super::programs::Program;
+use super::boot::{BootState, LastSaver};
+use super::programs::{Program, find_launcher};
 use super::{Suspended, for_each_user, list_suspended, reading_helper, run, set_marks, warn};
 use crate::quota::check_checkpoint_size;
 use crate::record::Mark;
@@ -30,14 +31,24 @@ pub(super) fn save_all(records_dir: &Path, boot: &BootState) -> bool {
         return false;
     }
     // These are listed first, because one that exits while the files are read may have changed them.
+    let launcher = describe_launcher(boot);
     let (programs, are_final) = (Program::list(records_dir), AtomicBool::new(true));
     for_each_user(tasks, |uid, tasks| {
-        are_final.fetch_and(save_for_user(uid, tasks, &programs), Ordering::Relaxed);
+        are_final.fetch_and(save_for_user(uid, tasks, &programs, launcher.as_deref()), Ordering::Relaxed);
     });
     are_final.into_inner()
 }
 
-fn save_for_user(uid: u32, tasks: &[Suspended], programs: &[Program]) -> bool {
+/// Names what can still start a program for a user.
+fn describe_launcher(boot: &BootState) -> Option<String> {
+    // The agent stops before other units, whose `ExecStop=` may run as any user.
+    if boot.saver == LastSaver::Agent && is_systemd_booted() {
+        return Some("without homing-temporary-files.service, systemd".to_owned());
+    }
+    find_launcher().map(|process| format!("process {} ({:?})", process.pid, process.comm))
+}
+
+fn save_for_user(uid: u32, tasks: &[Suspended], programs: &[Program], launcher: Option<&str>) -> bool {
     let mut saved = Vec::new();
     for task in tasks {
         match save_again(task) {
@@ -50,6 +61,12 @@ fn save_for_user(uid: u32, tasks: &[Suspended], programs: &[Program]) -> bool {
         let (pid, name, owner) = (process.pid, &process.comm, process.uids[1]);
         tracing::warn!(
             "process {pid} ({name:?}) of user {owner} can still change the temporary files of user {uid}'s suspended jobs"
+        );
+        return false;
+    }
+    if let Some(launcher) = launcher.filter(|_| saved.iter().any(|(_, writers)| writers.include_owner)) {
+        tracing::warn!(
+            "{launcher} can still start programs that change the temporary files of user {uid}'s suspended jobs"
         );
         return false;
     }

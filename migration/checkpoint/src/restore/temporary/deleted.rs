@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs;
 use std::io::{self, Read};
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 
 use machine::units::to_usize;
@@ -70,7 +70,7 @@ pub(super) fn has_changed_directory(top: &Path, since_unix_ms: u64) -> bool {
             continue;
         };
         // Cleaners set the modification time back.
-        if found.ctime() * 1000 + found.ctime_nsec() / 1_000_000 > since_unix_ms.cast_signed() {
+        if crate::fingerprint::changed_unix_ms(&found) > since_unix_ms.cast_signed() {
             return true;
         }
         let children = fs::read_dir(path).into_iter().flatten().flatten();

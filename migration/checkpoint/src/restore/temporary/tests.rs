@@ -29,8 +29,7 @@ fn work(root: &Path, files: &[(&str, i64)]) -> [TemporaryEntry; 1] {
         guess: None,
         is_partial: false,
         lacks_listed_files: false,
-        is_unreadable: false,
-        is_later: false,
+        omission: Omission::default(),
     }]
 }
 
@@ -81,7 +80,8 @@ fn a_later_entry_is_present_only_if_another_job_has_brought_all_of_it_back() {
         let (mut other, mut journal) = (suspended(root.path(), false, 1), Journal::default());
         other.temporary[0].is_partial = is_partial;
         journal.resume(&other);
-        let later = TemporaryEntry { is_later: true, ..TemporaryEntry::guessed(root.path().join("work")) };
+        let later =
+            TemporaryEntry { omission: Omission::Later, ..TemporaryEntry::guessed(root.path().join("work")) };
         let tree = Description { temporary: vec![later], ..suspended(root.path(), false, 2) };
         assert_eq!(journal.resume(&tree), ["work"][..usize::from(is_partial)]);
     }

@@ -13,11 +13,13 @@ use std::time::UNIX_EPOCH;
 use itertools::Itertools;
 use machine::user_files::PathFd;
 use rustix::fs::{
-    AtFlags, Dir, FileType, OFlags, StatVfsMountFlags, fstatvfs, getxattr, listxattr, listxattr_query, statat,
+    AtFlags, Dir, FileType, OFlags, Stat, StatVfsMountFlags, fstatvfs, getxattr, listxattr, listxattr_query,
+    statat,
 };
 
 use crate::description::{SavedPath, TemporaryEntry, TemporaryItem};
 use crate::ownership::{group_of, is_own};
+use crate::restore::JOURNAL_PREFIX;
 use crate::{PAM_TMPDIR_NAME, file, fingerprint};
 
 /// A part of a tree's life, as the timestamps of one file system show it.
@@ -141,9 +143,8 @@ pub fn is_read_since(file: &Metadata, unix_s: i64) -> bool {
 /// Returns whether a file at or below an entry may have been created, moved or written since then. Sockets do not count.
 pub(super) fn has_changed_since(directory: &PathFd, name: &OsStr, unix_ms: u64) -> bool {
     let since_ms = unix_ms.saturating_sub(CLOCK_TICK_MS).cast_signed();
-    let has_changed = |file: &Metadata| {
-        !file.file_type().is_socket() && file.ctime() * 1000 + file.ctime_nsec() / 1_000_000 >= since_ms
-    };
+    let has_changed =
+        |file: &Metadata| !file.file_type().is_socket() && fingerprint::changed_unix_ms(file) >= since_ms;
     let mut files = walk(directory, name).enumerate();
     files.any(|(count, found)| {
         count == LISTED_ENTRIES_MAX || found.is_ok_and(|(_, file)| has_changed(file.metadata()))
@@ -158,8 +159,13 @@ fn birth_unix_s(file: &Metadata) -> Option<i64> {
     Some(file.created().ok()?.duration_since(UNIX_EPOCH).ok()?.as_secs().cast_signed())
 }
 
-/// Iterates over the names of this user's files in a directory.
-pub(super) fn own_names(directory: &PathFd) -> io::Result<impl Iterator<Item = OsString> + use<>> {
+/// Iterates over the names of this user's entries in a temporary directory, without those that restores create for themselves.
+pub(super) fn entry_names(directory: &PathFd) -> impl Iterator<Item = OsString> + use<> {
+    let names = own_names(directory).into_iter().flatten();
+    names.filter(|name| !name.as_encoded_bytes().starts_with(JOURNAL_PREFIX.as_bytes()))
+}
+
+fn own_names(directory: &PathFd) -> io::Result<impl Iterator<Item = OsString> + use<>> {
     names_by_owner(directory, true)
 }
 
@@ -176,17 +182,20 @@ pub(super) fn has_foreign_files(top: &PathFd, name: &OsStr) -> bool {
 }
 
 fn names_by_owner(directory: &PathFd, are_own: bool) -> io::Result<impl Iterator<Item = OsString> + use<>> {
+    let user = rustix::process::geteuid().as_raw();
+    let files = list(directory)?.filter(move |(_, found)| (found.st_uid == user) == are_own);
+    Ok(files.map(|(name, _)| name))
+}
+
+/// Iterates over the names and attributes of the files in a directory.
+pub(super) fn list(directory: &PathFd) -> io::Result<impl Iterator<Item = (OsString, Stat)> + use<>> {
     // This listing must not count as a use. Only the owner may ask for that.
     let unseen = if is_own(directory.metadata()) { OFlags::NOATIME } else { OFlags::empty() };
     let opened = directory.reopen(OFlags::RDONLY | OFlags::DIRECTORY | unseen)?;
-    let (listing, user) = (Dir::new(opened.try_clone()?)?, rustix::process::geteuid().as_raw());
-    let names =
-        listing.map_while(Result::ok).map(|entry| OsString::from_vec(entry.file_name().to_bytes().into()));
-    Ok(names.filter(move |name| {
-        name != "."
-            && name != ".."
-            && statat(&opened, name, AtFlags::SYMLINK_NOFOLLOW)
-                .is_ok_and(|found| (found.st_uid == user) == are_own)
+    let entries = Dir::new(opened.try_clone()?)?.map_while(Result::ok);
+    let names = entries.map(|entry| OsString::from_vec(entry.file_name().to_bytes().into()));
+    Ok(names.filter(|name| name != "." && name != "..").filter_map(move |name| {
+        statat(&opened, &name, AtFlags::SYMLINK_NOFOLLOW).ok().map(|found| (name, found))
     }))
 }
 

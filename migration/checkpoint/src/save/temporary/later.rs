@@ -7,13 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use machine::user_files::PathFd;
+use rustix::fs::{Access, AtFlags, CWD, FileType, accessat};
 
-use super::files::{LISTED_ENTRIES_MAX, has_changed_since, own_names, roots_directories};
+use super::files::{self, LISTED_ENTRIES_MAX, entry_names, has_changed_since, roots_directories};
 use super::update::present_items;
-use crate::description::{Description, SavedPath, TemporaryEntry};
-use crate::restore::JOURNAL_PREFIX;
+use crate::PAM_TMPDIR_NAME;
+use crate::description::{Description, Omission, SavedPath, TemporaryEntry};
+use crate::ownership::is_own;
 
-/// Searches `directories`, root's directories in them, and those of the tree's entries. `present` is the state of these entries now.
+/// Searches `directories`, all of other users' below them, and those of the tree's entries. `present` is the state of these entries
+/// now.
 pub(in crate::save) fn list<'a>(
     tree: &Description,
     present: &[TemporaryEntry],
@@ -22,30 +25,78 @@ pub(in crate::save) fn list<'a>(
     if files(&tree.temporary) == files(present) {
         return Vec::new();
     }
-    let known: BTreeSet<&Path> = present.iter().map(|entry| entry.path.as_path()).collect();
-    let parents = tree.temporary.iter().filter_map(|entry| entry.path.as_path().parent());
-    let mut parents: BTreeSet<PathBuf> = parents.map(Path::to_owned).collect();
+    let known = present.iter().map(|entry| entry.path.as_path()).collect();
+    let mut search = Search { since_unix_ms: tree.origin.unix_ms, known, found: BTreeSet::new() };
     for top in directories {
-        parents.insert(top.to_owned());
-        let opened = PathFd::locate(top);
-        parents.extend(opened.iter().flat_map(roots_directories).map(|(name, _)| top.join(name)));
+        search.add_all_below(top);
     }
-    let mut later = Vec::new();
-    for parent in &parents {
-        let Ok(directory) = PathFd::locate(parent) else { continue };
-        let names = own_names(&directory).into_iter().flatten().take(LISTED_ENTRIES_MAX);
-        let names = names.filter(|name| !name.as_encoded_bytes().starts_with(JOURNAL_PREFIX.as_bytes()));
-        let names = names.filter(|name| {
-            !known.contains(parent.join(name).as_path())
-                && has_changed_since(&directory, name, tree.origin.unix_ms)
+    let parents = tree.temporary.iter().filter_map(|entry| entry.path.as_path().parent());
+    for parent in parents.collect::<BTreeSet<_>>() {
+        PathFd::locate(parent).iter().for_each(|directory| search.add_entries(parent, directory));
+    }
+    let later = |path| TemporaryEntry { omission: Omission::Later, ..TemporaryEntry::guessed(path) };
+    search.found.into_iter().map(later).collect()
+}
+
+struct Search<'a> {
+    since_unix_ms: u64,
+    known: BTreeSet<&'a Path>,
+    /// The name `*` stands for the entries of a directory that are not listed.
+    found: BTreeSet<PathBuf>,
+}
+
+impl Search<'_> {
+    /// Adds the user's entries in a temporary directory, and in each directory below it that is not the user's.
+    fn add_all_below(&mut self, top: &Path) {
+        let Ok(opened) = PathFd::locate(top) else { return };
+        self.add_entries(top, &opened);
+        // These may be mount points, or below a directory that cannot be listed.
+        for (name, directory) in roots_directories(&opened) {
+            self.add_entries(&top.join(name), &directory);
+        }
+        let (mut remaining, mut room) = (vec![PathBuf::from(".")], SEARCHED_FILES_MAX);
+        while let Some(relative) = remaining.pop() {
+            let path: PathBuf = top.join(&relative).components().collect();
+            if path.as_os_str().len() > PATH_BYTES_MAX || self.found.len() > LATER_ENTRIES_MAX {
+                return self.add_rest(top);
+            }
+            let Ok(directory) = opened.open_on_same_mount(&relative) else { continue };
+            let Ok(listing) = files::list(&directory) else {
+                // The user may know names in it. libpam-tmpdir's has only the one that is listed above.
+                if is_searchable(&directory) && relative != Path::new(".").join(PAM_TMPDIR_NAME) {
+                    self.add_rest(&path);
+                }
+                continue;
+            };
+            for (name, file) in listing {
+                let Some(rest) = room.checked_sub(1) else { return self.add_rest(top) };
+                room = rest;
+                let is_directory = FileType::from_raw_mode(file.st_mode).is_dir();
+                remaining.extend(is_directory.then(|| relative.join(name)));
+            }
+            if !is_own(directory.metadata()) {
+                self.add_entries(&path, &directory);
+            }
+        }
+    }
+
+    fn add_entries(&mut self, path: &Path, directory: &PathFd) {
+        let names = entry_names(directory).take(LISTED_ENTRIES_MAX).filter(|name| {
+            !self.known.contains(path.join(name).as_path())
+                && has_changed_since(directory, name, self.since_unix_ms)
         });
-        // The last name stands for all further ones.
-        let names = names.take(LATER_ENTRIES_MAX).enumerate();
-        let paths = names
-            .map(|(index, name)| parent.join(if index + 1 < LATER_ENTRIES_MAX { name } else { "*".into() }));
-        later.extend(paths.map(|path| TemporaryEntry { is_later: true, ..TemporaryEntry::guessed(path) }));
+        for (index, name) in names.take(LATER_ENTRIES_MAX).enumerate() {
+            self.found.insert(path.join(if index + 1 < LATER_ENTRIES_MAX { name } else { "*".into() }));
+        }
     }
-    later
+
+    fn add_rest(&mut self, directory: &Path) {
+        self.found.insert(directory.join("*"));
+    }
+}
+
+fn is_searchable(directory: &PathFd) -> bool {
+    accessat(CWD, directory.proc_fd_path(), Access::EXEC_OK, AtFlags::EACCESS).is_ok()
 }
 
 /// Returns the modification time of each file that the tree may use.
@@ -57,3 +108,9 @@ fn files(entries: &[TemporaryEntry]) -> BTreeMap<SavedPath, (i64, i64)> {
 
 /// Maximum number of entries that are listed for one directory.
 const LATER_ENTRIES_MAX: usize = 1000;
+
+/// Maximum number of files, of any user, that are inspected below one temporary directory.
+const SEARCHED_FILES_MAX: usize = 200_000;
+
+/// Bounds the memory for the paths of those.
+const PATH_BYTES_MAX: usize = 1024;

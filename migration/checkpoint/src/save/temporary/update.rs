@@ -179,7 +179,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
-    use crate::description::Origin;
+    use crate::description::{Omission, Origin};
     use crate::save::temporary::later;
     use crate::save::temporary::writers::Writers;
 
@@ -195,8 +195,7 @@ mod tests {
             guess: None,
             is_partial: false,
             lacks_listed_files: false,
-            is_unreadable: false,
-            is_later: false,
+            omission: Omission::default(),
         };
         let origin = Origin { boot_id: machine::procfs::boot_id(), ..Origin::default() };
         Description { origin, temporary: vec![entry], ..Description::default() }
