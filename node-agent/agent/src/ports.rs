@@ -17,11 +17,11 @@ use transport::NodeId;
 use transport::endpoint::Connection;
 use transport::text::Text;
 
-use crate::AgentOptions;
 use crate::log::EventLog;
 use crate::node::LocalNode;
-use crate::peers::{self, Peer, Peers};
-use crate::supervisor::tasks::peer_warden_ip;
+use crate::options::AgentOptions;
+use crate::peers::capabilities::PORTS_CAPABILITY;
+use crate::peers::{self, Peer, Peers, peer_warden_ip};
 
 #[derive(Debug)]
 pub(super) struct Ports {
@@ -111,9 +111,6 @@ async fn publish_port_list(connection: Connection, mut port_list: watch::Receive
         _ = connection.closed() => {}
     }
 }
-
-/// Name of the capability with which a node advertises that it accepts the lists of other nodes' ports.
-pub(super) const PORTS_CAPABILITY: &str = "has ports";
 
 const QUEUED_WARNINGS_MAX: usize = 16;
 const PUBLISH_RETRY_DELAY: Duration = Duration::from_secs(1);

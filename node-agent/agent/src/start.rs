@@ -1,7 +1,6 @@
 //! Agent startup and shutdown: reads the node's files, opens its sockets and spawns the tasks that produce events.
 
-use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,11 +10,9 @@ use cluster::swim::{MemberId, Swim};
 use futures::future::BoxFuture;
 use jobs::shutdown::ShutdownMark;
 use machine::clock::unix_ms;
-use machine::config::{NodeDirs, NodeFile, UdpPortRange, read_json, write_json};
+use machine::config::{NodeDirs, NodeFile, read_json, write_json};
 use machine::procfs;
 use migration::arrive::cgroups::{Delegation, GUESTS_UNIT};
-use ports::users::TrustRule;
-use protocol::api::AgentSettings;
 use protocol::peer::{Member, NodeBoot};
 use protocol::view::EventLevel;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -24,73 +21,33 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{RwLock, mpsc};
 use transport::endpoint::{AgentEndpoint, Peer};
 use transport::identity::NodeIdentity;
-use transport::version::Versions;
 
-use crate::balance::{Balancer, BalancingOptions};
+use crate::balance::Balancer;
+use crate::clients;
 use crate::consensus::{self, Consensus};
 use crate::credentials::Credentials;
 use crate::credentials::admission::{self, JoinAuthority};
+use crate::dispatch::Agent;
+use crate::error::AgentError;
+use crate::event::Event;
 use crate::flows::FlowSampler;
 use crate::forward::ForwardingQuotas;
+use crate::identity::MachineIdentity;
 use crate::jobs::Jobs;
 use crate::log::EventLog;
-use crate::mover::place::WithheldResources;
 use crate::moves::ActiveMoves;
 use crate::node::addresses::{self, AddressState};
-use crate::node::cloned::{CloneSuspicion, check_former_address};
-use crate::node::identity::MachineIdentity;
+use crate::node::cloned::CloneSuspicion;
 use crate::node::self_test::SelfTestStatus;
 use crate::node::{LocalNode, service};
+use crate::options::AgentOptions;
 use crate::peers::Peers;
 use crate::peers::members::Members;
+use crate::peers::original::check_former_address;
 use crate::ports::Ports;
 use crate::programs::ProcessRegistry;
 use crate::report::NodeStatusReporter;
 use crate::supervisor::{WardenSupervisor, leftovers, page_store};
-use crate::{Agent, AgentError, Event, clients};
-
-/// Startup options of an agent.
-#[derive(Clone, Debug)]
-pub struct AgentOptions {
-    /// The node's directories.
-    pub dirs: NodeDirs,
-    /// Path of the Unix socket for the command line.
-    pub agent_socket: PathBuf,
-    /// New listen address, which is saved for later starts.
-    pub listen_addr: Option<SocketAddr>,
-    /// New advertised address, if it differs from the listen address. It is saved for later starts.
-    pub advertised_addr: Option<SocketAddr>,
-    /// UDP port range for the wardens.
-    pub udp_ports: UdpPortRange,
-    /// Whether processes of uid 0 may migrate from and to this node.
-    pub allow_root: bool,
-    /// Whether guests may answer file system calls, for families from this node and on it.
-    pub has_file_cache: bool,
-    /// Whether this node keeps recovery points of its families that are away.
-    pub has_recovery: bool,
-    /// Whether `homing run` implies `--fail-fast`.
-    pub runs_fail_fast: bool,
-    /// The users on whose behalf other nodes may connect to this node's ports.
-    pub trusted_port_users: Vec<TrustRule>,
-    /// Lease duration for this node's processes that are away, in seconds.
-    pub lease_s: u32,
-    /// Resources that are not offered to guest processes.
-    pub withheld_resources: WithheldResources,
-    /// Load-balancing settings.
-    pub balancing: BalancingOptions,
-    /// The protocol versions that the agent supports with other agents.
-    pub protocol_versions: Versions,
-    /// Path of the `homing` binary, which is used to start wardens.
-    pub homing_exe: PathBuf,
-    /// The flags from which these options come, for `homing config show`.
-    pub settings: AgentSettings,
-    /// The GPUs and other devices that this node offers to jobs.
-    pub devices: cluster::queue::Devices,
-    /// Whether GPUs are added to those devices if their driver is loaded later.
-    pub detects_gpus: bool,
-    /// TCP address at which the metrics are served over HTTP, if any.
-    pub metrics_addr: Option<SocketAddr>,
-}
 
 /// Serves this node until SIGTERM, SIGINT or SIGPWR.
 ///

@@ -10,7 +10,7 @@ use protocol::peer::NodeLoadSample;
 use protocol::view::NodeState;
 
 use super::{Balancer, Context};
-use crate::clients::access::Caller;
+use crate::access::Caller;
 
 /// The state of the cluster against which runs are judged.
 #[derive(Debug, Default)]

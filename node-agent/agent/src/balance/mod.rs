@@ -26,8 +26,8 @@ use policy::balance::migration_history::MigrationHistory;
 use policy::balance::reservations::Reservations;
 use policy::balance::sent_load::RecentlySentLoad;
 use policy::balance::{Cause, NodeNumber, Random, Tunables};
-use policy::gossip::{self, Gossip, Message};
-use protocol::balance::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
+use policy::gossip::{self, Gossip};
+use protocol::balance::{CapacityRequest, FamilyUsage, RebalanceRequest};
 use protocol::peer::NodeLoadSample;
 use transport::{NodeId, ProcessId};
 
@@ -41,6 +41,8 @@ use negotiate::home_shared::ExpectedAccesses;
 use negotiate::negotiation::TargetNegotiation;
 use negotiate::sharers::Sharers;
 use polling::PollSchedule;
+
+use crate::options::BalancingOptions;
 
 pub(super) use capacity_for_runs::RunConditions;
 pub(super) use context::Context;
@@ -56,36 +58,10 @@ mod negotiate;
 mod polling;
 mod tick;
 
-/// Load-balancing options of a node.
-#[derive(Clone, Debug, PartialEq)]
-pub struct BalancingOptions {
-    /// Whether processes migrate to and from this node automatically. The node gossips its load either way.
-    pub enabled: bool,
-    /// Number of cores, overriding detection.
-    pub cores: Option<f64>,
-    /// CPU speed, overriding the benchmark.
-    pub cpu_speed: Option<f64>,
-    /// Whether the node shares its machine with other nodes, so that machine-wide load figures do not apply to it.
-    pub shares_machine: bool,
-    /// UIDs of the machine's owners. While one of them is using it, guest processes are evicted.
-    pub owner_uids: Vec<u32>,
-}
-
 impl Default for BalancingOptions {
     fn default() -> Self {
         Self { enabled: true, cores: None, cpu_speed: None, shares_machine: false, owner_uids: Vec::new() }
     }
-}
-
-/// A message to the balancer from another node.
-#[derive(Debug)]
-pub(super) enum BalancerMessage {
-    /// A gossip message from a member.
-    Gossip { message: Message },
-    /// The reply to a capacity request, or `None` if the node did not reply.
-    CapacityReplied { process: ProcessId, reply: Option<CapacityReply> },
-    /// Home's decision on where a guest process of this node goes, or `None` if it stays.
-    TargetDecided { process: ProcessId, to: Option<NodeNumber> },
 }
 
 /// An action that the agent performs for the balancer, which itself sends no messages and starts no migrations.

@@ -11,7 +11,8 @@ use transport::ProcessId;
 
 use super::measure::meter::{FamilyToMeasure, Measurement};
 use super::measure::tree;
-use super::{Balancer, BalancerMessage, Context};
+use super::{Balancer, Context};
+use crate::event::BalancerMessage;
 use crate::programs::families::Family;
 
 impl Balancer {

@@ -21,16 +21,14 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use transport::frame::{Reader, Writer};
 
-use crate::{AgentError, Event};
-use access::{Caller, load_caller, may_be_helper};
+use crate::access::{Caller, load_caller, may_be_helper};
+use crate::error::AgentError;
+use crate::event::Event;
 use client_process::ClientProcess;
 use pacer::ListingPacer;
 
-pub(super) mod access;
 mod client_process;
 mod pacer;
-pub(super) mod permissions;
-pub(crate) mod private;
 
 /// Binds the agent's Unix socket and makes it accessible to every user. Permissions are checked per request.
 ///

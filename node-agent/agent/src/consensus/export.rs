@@ -6,7 +6,7 @@ use protocol::api::Response;
 use tokio::task::spawn_blocking;
 
 use super::{Consensus, set_address_command};
-use crate::clients::access::Caller;
+use crate::access::Caller;
 use crate::event::{ReplySender, reply_later};
 use crate::node::LocalNode;
 

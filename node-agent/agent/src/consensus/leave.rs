@@ -5,7 +5,6 @@ use machine::exit::{ExitCode, Failure};
 use protocol::view::Process;
 use transport::NodeId;
 
-use crate::credentials::admission::JoinAuthority;
 use crate::node::LocalNode;
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
@@ -14,7 +13,7 @@ use crate::programs::ProcessRegistry;
 #[derive(Debug)]
 pub(crate) struct LeaveCheck<'a> {
     pub(crate) node: &'a LocalNode,
-    pub(crate) join_authority: &'a JoinAuthority,
+    pub(crate) has_ca_key: bool,
     pub(crate) cluster_state: &'a State,
     pub(crate) peers: &'a Peers,
     pub(crate) programs: &'a ProcessRegistry,
@@ -39,9 +38,9 @@ impl LeaveCheck<'_> {
         } else if tasks > 0 {
             let hint = "wait for the tasks, or cancel their jobs: homing jobs".into();
             (format!("{tasks} tasks of submitted jobs run here, and their results would be lost"), hint)
-        } else if self.join_authority.has_ca_key() && !self.has_ca_holder_besides(&self.node.me.name) {
+        } else if self.has_ca_key && !self.has_ca_holder_besides(&self.node.me.name) {
             (ONLY_CA_HOLDER_MESSAGE.into(), self.copy_ca_hint())
-        } else if self.join_authority.has_ca_key() && self.is_ca_rotating() {
+        } else if self.has_ca_key && self.is_ca_rotating() {
             (CA_ROTATION_MESSAGE.into(), CA_ROTATION_HINT.into())
         } else {
             return Ok(());
@@ -62,7 +61,7 @@ impl LeaveCheck<'_> {
         }
         // An unreachable node's copy of the CA key is already lost, so it does not prevent revocation.
         let has_ca_key = peer.is_some_and(|peer| peer.has_ca_key && peer.is_connected());
-        if has_ca_key && !self.join_authority.has_ca_key() && !self.has_ca_holder_besides(name) {
+        if has_ca_key && !self.has_ca_key && !self.has_ca_holder_besides(name) {
             return refused(ONLY_CA_HOLDER_MESSAGE.into(), self.copy_ca_hint());
         }
         if has_ca_key && self.is_ca_rotating() {

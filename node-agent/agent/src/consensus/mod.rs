@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use cluster::{ClusterHandle, Command, Participant, ProposeError, State, membership};
+use cluster::membership::{self, node_number};
+use cluster::{ClusterHandle, Command, Participant, ProposeError, State};
 use machine::exit::{ExitCode, Failure};
+use policy::balance::NodeNumber;
 use protocol::api::Response;
 use protocol::peer::Member;
 use protocol::view::EventLevel;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use crate::Event;
-use crate::clients::access::Caller;
-use crate::event::{ReplySender, reply_later, send_response};
+use crate::access::Caller;
+use crate::event::{Event, ReplySender, reply_later, send_response};
 use crate::log::Notice;
 use crate::node::LocalNode;
 use crate::peers::Peers;
@@ -137,14 +138,6 @@ impl Consensus {
     }
 }
 
-/// Returns the members in the replicated state that have published an address.
-pub(super) fn committed_members(membership: &membership::Membership) -> Vec<Member> {
-    let nodes = membership.nodes().iter();
-    nodes
-        .filter_map(|(id, node)| Some(Member { id: *id, name: node.name.clone(), addr: node.addr? }))
-        .collect()
-}
-
 /// Proposes this node's address, and retries until there is a quorum.
 async fn publish_address(handle: ClusterHandle, me: Member, events: mpsc::Sender<Event>) {
     while !events.is_closed() {
@@ -167,3 +160,10 @@ pub(super) fn set_address_command(me: &Member) -> Command {
 /// Advice for a command that is refused because some nodes do not support the storage format that it needs.
 pub(super) const OUTDATED_NODES_HINT: &str =
     "upgrade homing on those nodes and start their agents, or remove them: homing node revoke NAME";
+
+/// Returns the name of a current or former member, or else the node's number.
+pub(crate) fn node_name(state: &State, number: NodeNumber) -> String {
+    let member = state.membership.nodes().iter().find(|(id, _)| node_number(**id) == number);
+    let name = member.map(|(_, node)| node.name.as_str()).or(state.queue.ledger().former_node_name(number));
+    name.map_or_else(|| number.to_string(), str::to_owned)
+}

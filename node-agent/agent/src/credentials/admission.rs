@@ -22,8 +22,10 @@ use transport::text::Text;
 use super::ca::CaKeys;
 use super::error::SigningError;
 use super::join_info::JoinInfo;
-use crate::consensus::{commit_membership, committed_members};
-use crate::{AgentError, Event};
+use crate::consensus::commit_membership;
+use crate::error::AgentError;
+use crate::event::Event;
+use crate::peers::members::committed_members;
 
 /// Issues join tokens and certificates, and decides which nodes may join.
 #[derive(Clone, Debug)]

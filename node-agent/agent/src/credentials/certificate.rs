@@ -14,10 +14,10 @@ use transport::identity::NodeIdentity;
 use transport::join::{self, JoinError, JoinGrant};
 
 use super::Credentials;
-use super::error::RenewalError;
+use crate::clock::is_recent;
+use crate::event::{Event, IssuedCertificate, RenewalError, RenewalResult};
 use crate::log::Notice;
 use crate::peers::{self, Peers};
-use crate::{Event, is_recent};
 
 /// Progress of the renewal of this node's certificate.
 #[derive(Debug, Default)]
@@ -37,16 +37,6 @@ pub(super) struct CertRenewalState {
     /// A new certificate or list of trusted CAs that the QUIC endpoint does not use yet.
     pub(crate) pending_identity: Option<NodeIdentity>,
 }
-
-#[derive(Debug)]
-pub(crate) struct IssuedCertificate {
-    certificate_pem: String,
-    /// The trusted CA certificates, if they may have changed while this node was out of contact.
-    authorities_pem: Option<String>,
-}
-
-/// The outcome of a request for a new certificate for this node.
-pub(crate) type RenewalResult = Result<IssuedCertificate, RenewalError>;
 
 impl Credentials {
     /// Requests a new certificate if renewal is due, and retries a failed save.

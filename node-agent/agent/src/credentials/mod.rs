@@ -11,7 +11,7 @@ use transport::NodeId;
 use transport::identity::NodeIdentity;
 use transport::text::Text;
 
-use crate::Event;
+use crate::event::Event;
 use crate::log::{EventSubject, LogEntry};
 use admission::JoinAuthority;
 use certificate::CertRenewalState;
@@ -31,7 +31,7 @@ pub use join_info::JoinInfo;
 #[derive(Debug)]
 pub(super) struct Credentials {
     /// The certificate that this node presents to peers.
-    identity: NodeIdentity,
+    pub(super) identity: NodeIdentity,
     renewal: CertRenewalState,
     sharing: KeySharing,
     /// Signs certificates for other nodes, if this node has the CA key.

@@ -6,12 +6,12 @@ use cluster::membership::{self, CaRotation, RotationStep};
 use cluster::{ClusterHandle, Command, State};
 use machine::exit::error_chain;
 use protocol::api::{CaReport, Response, RotationReport};
-use transport::endpoint::{CLOSE_NORMAL, Connection};
+use transport::endpoint::CLOSE_NORMAL;
 use transport::identity::unix_seconds;
 
 use super::Credentials;
-use crate::is_recent;
-use crate::peers::Peers;
+use crate::clock::is_recent;
+use crate::peers::{Peers, REPLACED_CA_CLOSE_REASON};
 
 impl Credentials {
     /// Performs this node's part in the current step of a CA rotation, or confirms to the cluster that it is done. Call
@@ -63,12 +63,6 @@ impl Credentials {
         }
     }
 
-    /// Returns whether a connection, which may predate a rotation, uses a certificate from a CA that is no longer
-    /// trusted.
-    pub(crate) fn uses_replaced_ca(&self, connection: &Connection) -> bool {
-        !connection.is_peer_certified_by(self.identity.trusted_cas_pem())
-    }
-
     fn confirm_rotation_step(&mut self, rotation: &CaRotation, handle: &ClusterHandle) {
         let confirmed = self.renewal.confirmed_rotation_step.filter(|(step, _)| *step == rotation.step);
         if rotation.has_confirmed(self.me) || is_recent(confirmed.map(|(_, at)| at), CONFIRM_RETRY_INTERVAL) {
@@ -115,9 +109,6 @@ const CERTIFICATE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before the trusted CAs are changed again after the QUIC endpoint has rejected a new certificate or list of
 /// CAs, for example because the clock is wrong.
 const TRUSTED_CAS_RETRY_DELAY: Duration = Duration::from_secs(60);
-
-/// Close reason for a connection with a certificate from a replaced CA. Peers compare this text, so it must not change.
-pub(crate) const REPLACED_CA_CLOSE_REASON: &str = "the certificate is one of a former authority";
 
 /// Interval between attempts to record in the replicated state that this node has completed a step of the CA rotation.
 const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_secs(5);

@@ -9,12 +9,14 @@ use protocol::peer::{PeerRequest, PeerResponse};
 use protocol::view::EventLevel;
 use tokio::sync::mpsc;
 
-use crate::balance::adopt::{Adoption, AdoptionAction, AdoptionMessage};
-use crate::clients::access::Caller;
+use super::Agent;
+use crate::access::Caller;
+use crate::balance::adopt::AdoptionAction;
+use crate::event::{Adoption, AdoptionMessage, Event};
 use crate::log::EventSubject;
+use crate::peers;
 use crate::programs::managed::exec_lock;
-use crate::supervisor::{self, WardenConnection, WardenError};
-use crate::{Agent, Event, peers};
+use crate::warden_client::{self, WardenConnection, WardenError};
 
 impl Agent {
     pub(super) fn on_adoption_message(&mut self, run: RunMark, message: AdoptionMessage) {
@@ -34,7 +36,7 @@ impl Agent {
             AdoptionAction::Linger { family, lingers } => {
                 let socket = self.programs.supervisor.home_socket(family.pid, family.start_ticks);
                 tokio::spawn(async move {
-                    let is_accepted = supervisor::set_lingering(&socket, lingers).await;
+                    let is_accepted = warden_client::set_lingering(&socket, lingers).await;
                     if lingers {
                         Event::Adoption(run, AdoptionMessage::LingerReplied { family, is_accepted })
                             .send_to(&events)

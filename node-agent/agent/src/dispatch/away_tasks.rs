@@ -8,8 +8,8 @@ use machine::exit::{ExitCode, Failure, error_chain};
 use machine::procfs::Process;
 use protocol::api::{Request, Response};
 
-use crate::Agent;
-use crate::clients::access::Caller;
+use super::Agent;
+use crate::access::Caller;
 use crate::event::{Event, ReplySender, send_response};
 use crate::jobs::away::AwayAction;
 use crate::mover::MoveCommand;

@@ -11,9 +11,10 @@ use protocol::peer::{PeerRequest, PeerResponse};
 use protocol::view::EventLevel;
 use transport::ProcessId;
 
-use crate::Agent;
-use crate::balance::{Action, Balancer, BalancerMessage, Context, is_superseded};
-use crate::clients::access::Caller;
+use super::Agent;
+use crate::access::Caller;
+use crate::balance::{Action, Balancer, Context, is_superseded};
+use crate::event::BalancerMessage;
 use crate::log::EventSubject;
 
 impl Agent {

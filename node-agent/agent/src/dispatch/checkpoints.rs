@@ -16,8 +16,8 @@ use protocol::api::{MoveRequest, Response, Target};
 use protocol::control::Sharing;
 use tokio::process::{Child, Command};
 
-use crate::Agent;
-use crate::clients::access::{Caller, may_be_helper};
+use super::Agent;
+use crate::access::{Caller, may_be_helper};
 use crate::event::{ReplySender, reply_later, send_response};
 use crate::programs::temporary_files::TreeQuery;
 

@@ -10,15 +10,15 @@ use protocol::api::{ForwardedRequest, Request, Response};
 use protocol::control::Sharing;
 use transport::NodeId;
 
-use crate::Agent;
+use super::Agent;
+use crate::access::Caller;
 use crate::balance::Balancer;
-use crate::clients::access::Caller;
 use crate::consensus::{self, LeaveCheck};
 use crate::credentials::admission::TokenTerms;
-use crate::event::{ReplySender, reply_later, send_response};
-use crate::forward::{ForwardError, PendingResponses};
+use crate::event::{PendingResponses, ReplySender, reply_later, send_response};
+use crate::forward::ForwardError;
 use crate::metrics::usage_report::build_report;
-use crate::moves::why;
+use crate::why;
 
 impl Agent {
     pub(super) fn handle_local_request(&mut self, caller: Caller, request: Request, reply: ReplySender) {
@@ -312,7 +312,7 @@ impl Agent {
     fn with_leave_check<T>(&self, check: impl FnOnce(&LeaveCheck<'_>) -> T) -> T {
         check(&LeaveCheck {
             node: &self.node,
-            join_authority: &self.credentials.join_authority,
+            has_ca_key: self.credentials.join_authority.has_ca_key(),
             cluster_state: &self.consensus.state(),
             peers: &self.peers,
             programs: &self.programs,

@@ -16,16 +16,26 @@ use transport::endpoint::AgentEndpoint;
 use wardens::confined;
 
 use crate::balance::Balancer;
-use crate::credentials::join_log_entry;
+use crate::consensus::Consensus;
+use crate::credentials::{Credentials, join_log_entry};
+use crate::error::AgentError;
 use crate::event::Event;
+use crate::flows::FlowSampler;
+use crate::forward::ForwardingQuotas;
 use crate::jobs::{Context, Jobs};
-use crate::log::{EventSubject, LogEntry};
-use crate::node::cloned::probe_original;
-use crate::node::shutdown::Evacuation;
-use crate::peers::PeerAction;
+use crate::log::{EventLog, EventSubject, LogEntry};
+use crate::mover;
+use crate::moves::ActiveMoves;
+use crate::node::LocalNode;
+use crate::peers::original::probe_original;
+use crate::peers::{PeerAction, Peers};
+use crate::ports::Ports;
+use crate::programs::ProcessRegistry;
+use crate::programs::low_memory::MemoryShortage;
 use crate::programs::managed::PROCESSES_PER_USER_MAX;
 use crate::programs::warden_events::notify_wardens;
-use crate::{Agent, AgentError, mover, report};
+use crate::report::{self, NodeStatusReporter};
+use crate::shutdown::Evacuation;
 
 mod adoption;
 mod away_tasks;
@@ -37,6 +47,36 @@ mod peer_requests;
 mod run_reports;
 mod views;
 mod warden_reports;
+
+/// The agent of one node. Only `Agent::handle` changes it, and each component is changed only by its own methods.
+/// All interactions between components are in this module.
+#[derive(Debug)]
+pub struct Agent {
+    /// This node's identity and addresses.
+    pub(crate) node: LocalNode,
+    /// This node's certificate and, if it has one, its CA key.
+    pub(crate) credentials: Credentials,
+    /// Access to Raft and the replicated state.
+    pub(crate) consensus: Consensus,
+    pub(crate) peers: Peers,
+    /// The programs whose home is this node, and the guest families that run here.
+    pub(crate) programs: ProcessRegistry,
+    /// Migrations of this home's programs that are in progress.
+    pub(crate) moves: ActiveMoves,
+    pub(crate) balancer: Balancer,
+    pub(crate) memory_shortage: MemoryShortage,
+    pub(crate) jobs: Jobs,
+    pub(crate) forwarding_quotas: ForwardingQuotas,
+    pub(crate) flow_sampler: FlowSampler,
+    /// The state for publishing this node's ports; `None` if the directory for ports could not be created.
+    pub(crate) ports: Option<Ports>,
+    pub(crate) log: EventLog,
+    /// Builds the reports that are sent to other nodes.
+    pub(crate) reporter: NodeStatusReporter,
+    pub(crate) started_at: Instant,
+    /// Sender with which background tasks report back to the event loop.
+    pub(crate) events: mpsc::Sender<Event>,
+}
 
 impl Agent {
     pub(crate) async fn run(
@@ -109,7 +149,7 @@ impl Agent {
                 self.handle_local_request(caller, request, reply);
             }
             Event::PeerConnected { connection, dialled } => {
-                self.peers.on_connected(&connection, dialled, &self.credentials)
+                self.peers.on_connected(&connection, dialled, &self.credentials.identity)
             }
             Event::PeerUnreachable { id, error } => self.peers.on_dial_failed(id, error),
             Event::PeerDisconnected { id, serial } => self.peers.on_connection_closed(id, serial),
@@ -118,7 +158,9 @@ impl Agent {
             Event::OneWayReachable { id, advertised, from } => {
                 self.peers.on_one_way_link(id, advertised, from, &self.programs.supervisor.udp_ports)
             }
-            Event::CloneCheckFinished(check) => self.peers.on_identity_checked(*check, &self.credentials),
+            Event::CloneCheckFinished(check) => {
+                self.peers.on_identity_checked(*check, &self.credentials.identity)
+            }
             Event::UnverifiedPeerRequest { request, reply } => {
                 let response = match request {
                     PeerRequest::Capabilities => PeerResponse::Capabilities(self.node.capabilities()),

@@ -7,8 +7,8 @@ use protocol::api::{MoveRequest, Request, Response};
 use protocol::control::{Sharing, WardenStatus};
 use protocol::view::{EventKind, EventLevel};
 
-use crate::Agent;
-use crate::clients::access::Caller;
+use super::Agent;
+use crate::access::Caller;
 use crate::event::{ReplySender, send_response};
 use crate::mover::{self, Action, MoveCommand, MoveOutcome};
 use crate::moves::MoveDetails;

@@ -12,13 +12,14 @@ use protocol::peer::{PeerRequest, PeerResponse, UsageReport};
 use tokio::sync::oneshot;
 use transport::NodeId;
 
-use crate::Agent;
+use super::Agent;
+use crate::bounds::truncate_report;
 use crate::jobs::{OutputPosition, SignalOrder};
 use crate::mover::Refusal;
+use crate::peers::peer_warden_ip;
 use crate::peers::users::answer_user_names;
-use crate::report::bounds::truncate_report;
 use crate::run_report::guest_times;
-use crate::supervisor::tasks::{peer_warden_ip, start_guest_warden};
+use crate::supervisor::tasks::start_guest_warden;
 
 impl Agent {
     pub(super) fn on_peer_request(

@@ -3,11 +3,10 @@
 use machine::exit::Failure;
 use protocol::api::Response;
 
-use crate::Agent;
-use crate::clients::access::Caller;
-use crate::event::{Event, ReplySender, send_response};
-use crate::run_report::EndedRun;
-use crate::run_report::guest_times::{self, GuestTimes};
+use super::Agent;
+use crate::access::Caller;
+use crate::event::{EndedRun, Event, GuestTimes, ReplySender, send_response};
+use crate::run_report::guest_times;
 
 impl Agent {
     pub(super) fn sample_runs(&mut self) {

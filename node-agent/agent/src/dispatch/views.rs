@@ -7,9 +7,9 @@ use protocol::api::pages::{ViewPage, ViewQuery};
 use protocol::peer::Report;
 use protocol::view::{View, Viewer};
 
-use crate::Agent;
-use crate::clients::access::Caller;
-use crate::clients::permissions::HOMING_GROUP;
+use super::Agent;
+use crate::access::Caller;
+use crate::access::permissions::HOMING_GROUP;
 use crate::flows::PendingSample;
 use crate::view::page::select_homes;
 use crate::view::{self, NodeSnapshot};

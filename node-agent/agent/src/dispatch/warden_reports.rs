@@ -5,7 +5,7 @@ use std::path::Path;
 use protocol::control::{CameHomeRecord, WardenStatus};
 use protocol::view::{EventKind, EventLevel, came_home_text};
 
-use crate::Agent;
+use super::Agent;
 use crate::programs::warden_events::poll_warden;
 
 impl Agent {

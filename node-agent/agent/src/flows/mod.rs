@@ -13,6 +13,7 @@ use protocol::view::Process;
 use transport::ProcessId;
 
 use crate::moves::ActiveMoves;
+use crate::peers::capabilities::{CAPABILITY_OFFLOADED_ENDS, CAPABILITY_OPEN_ENDS, CAPABILITY_RATES};
 use crate::peers::{self, Peers};
 use crate::programs::ProcessRegistry;
 use sampler::{GuestWarden, NodeSample, SampleSources};
@@ -158,16 +159,6 @@ impl Peers {
         }
     }
 }
-
-/// Name of the capability with which a node advertises that it can list the pipe and socket ends of its processes.
-pub(super) const CAPABILITY_OPEN_ENDS: &str = "tells ends";
-
-/// Name of the capability with which a node advertises that it can list the pipe and socket ends that it has offloaded
-/// to direct channels.
-pub(super) const CAPABILITY_OFFLOADED_ENDS: &str = "tells lent ends";
-
-/// Name of the capability with which a node advertises that it measures the rates of flows.
-pub(super) const CAPABILITY_RATES: &str = "measures rates";
 
 // These limits keep a reply within one message.
 const OPEN_ENDS_MAX: usize = 5000;

@@ -20,7 +20,7 @@ use super::scan::{self, Scan};
 use super::shared_memory::{self, SharedMemoryReading, SharingFamily};
 use super::shares::Shares;
 use super::{LISTED_LINKS_MAX, OPEN_ENDS_MAX};
-use crate::supervisor::fetch_traffic;
+use crate::warden_client::fetch_traffic;
 
 /// A handle to the node's latest sample.
 #[derive(Clone, Debug, Default)]

@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 
 use super::LISTED_SHARERS_MAX;
 use super::shares::Shares;
-use crate::supervisor::fetch_status;
+use crate::warden_client::fetch_status;
 
 /// A family of this home that has home-shared memory.
 #[derive(Debug)]

@@ -16,13 +16,13 @@ use tokio::time::sleep;
 use transport::endpoint::Connection;
 
 use super::{send_forwarded, with_caller};
-use crate::clients::access::Caller;
-use crate::clients::private::Owner;
+use crate::access::Caller;
+use crate::access::private::Owner;
+use crate::bounds::{VIEW_PROCESSES_MAX, truncate_command};
 use crate::event::{ReplySender, send_response};
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
 use crate::programs::arguments::command_lines;
-use crate::view::{VIEW_PROCESSES_MAX, truncate_command};
 
 impl ProcessRegistry {
     /// Replies with the details that the caller may read: those of the other homes' processes to a local caller, and

@@ -22,7 +22,7 @@ use transport::endpoint::Connection;
 use transport::frame::FrameError;
 use wardens::confined;
 
-use crate::clients::access::Caller;
+use crate::access::Caller;
 use crate::event::{ReplySender, send_response};
 use crate::mover::{PROGRESS_TIMEOUT, Refusal};
 use crate::peers::Peers;
@@ -35,7 +35,7 @@ mod error;
 mod serve;
 mod signal;
 
-pub(super) use serve::{ForwardingQuotas, PendingResponses, serve_stream};
+pub(super) use serve::ForwardingQuotas;
 
 impl Peers {
     /// Forwards a local caller's request to node `id`. If it returns an error, no reply has been sent.

@@ -1,22 +1,14 @@
 //! Admits and answers the requests that other nodes forward.
 
-use std::time::Duration;
-
 use cluster::membership::node_number;
 use machine::accounts::known_user_name;
 use machine::shares::{QuotaClaim, Quotas};
 use protocol::api::{ForwardedRequest, Response};
-use protocol::exchange::{self, Encoding};
-use tokio::io::AsyncWrite;
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::sync::mpsc;
 use transport::NodeId;
-use transport::frame::Writer;
 
 use super::ForwardError;
-use crate::Event;
-use crate::clients::access::load_caller;
-use crate::event::{ReplySender, send_response};
+use crate::event::{PendingResponses, ReplySender, send_response};
 use crate::peers::Peers;
 
 /// Limits the forwarded requests that are in progress at this node, for each sending node and for each user.
@@ -33,13 +25,6 @@ impl Default for ForwardingQuotas {
             by_user: Quotas::new(REQUESTS_MAX, REQUESTS_PER_USER_MAX),
         }
     }
-}
-
-/// The responses to one forwarded request. The request counts against the quotas until this is dropped.
-#[derive(Debug)]
-pub(crate) struct PendingResponses {
-    pub(crate) responses: mpsc::Receiver<Response>,
-    _claims: Option<[QuotaClaim; 2]>,
 }
 
 impl ForwardingQuotas {
@@ -84,31 +69,6 @@ impl ForwardingQuotas {
     }
 }
 
-/// Passes a request that node `id` has forwarded to the event loop, and writes the responses to its stream.
-pub(crate) async fn serve_stream(
-    id: NodeId,
-    request: Box<ForwardedRequest>,
-    stream: &mut Writer<impl AsyncWrite + Unpin>,
-    encoding: Encoding,
-    events: &mpsc::Sender<Event>,
-) {
-    load_caller(request.uid).await;
-    let (reply, started) = oneshot::channel();
-    Event::RequestForwarded { id, request, reply }.send_to(events).await;
-    let Ok(mut pending) = started.await else { return };
-    // Wait for the final response even if the peer has stopped reading, or it could start work beyond its quota.
-    let mut is_read = true;
-    while let Some(response) = pending.responses.recv().await {
-        if is_read {
-            let sent = timeout(WRITE_TIMEOUT, exchange::send(stream, &response, encoding)).await;
-            is_read = matches!(sent, Ok(Ok(())));
-        }
-        if !matches!(response, Response::Progress { .. }) {
-            return;
-        }
-    }
-}
-
 /// Maximum number of forwarded requests in progress, of all nodes and users together.
 const REQUESTS_MAX: u64 = 512;
 
@@ -120,6 +80,3 @@ const REQUESTS_PER_USER_MAX: u64 = 32;
 
 /// Maximum number of responses queued for a slow peer.
 const QUEUED_RESPONSES_MAX: usize = 16;
-
-/// Time after which a peer that does not read gets no more responses.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(10);

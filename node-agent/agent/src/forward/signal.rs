@@ -6,8 +6,8 @@ use machine::exit::{ExitCode, Failure};
 use protocol::api::Response;
 use rustix::process::Signal;
 
-use crate::clients::access::Caller;
-use crate::clients::permissions::Action;
+use crate::access::Caller;
+use crate::access::permissions::Action;
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
 use crate::programs::arguments::command_lines;

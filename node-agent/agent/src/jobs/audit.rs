@@ -9,7 +9,7 @@ use protocol::api::jobs::JobRequest;
 use super::Jobs;
 use super::rows::job_or_task_label;
 use super::waiting::describe_cap;
-use crate::clients::access::Caller;
+use crate::access::Caller;
 
 impl Jobs {
     /// Returns what a request does, as a phrase that follows the caller's name. A user's own cancellation has none, because

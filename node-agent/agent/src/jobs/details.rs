@@ -18,8 +18,8 @@ use transport::wire::{MESSAGE_BYTES_MAX, extensible};
 
 use super::rows::{command_text, owner_name};
 use super::{Context, Jobs};
-use crate::clients::access::Caller;
-use crate::clients::private::Owner;
+use crate::access::Caller;
+use crate::access::private::Owner;
 
 /// The tasks that a row describes.
 enum Subject {

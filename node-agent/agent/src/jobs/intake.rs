@@ -19,9 +19,9 @@ use super::requests::JobResult;
 use super::unapplied::UnappliedJobs;
 use super::waiting::describe_cap;
 use super::{Context, Jobs};
-use crate::clients::access::Caller;
+use crate::access::Caller;
 use crate::consensus::{OUTDATED_NODES_HINT, set_address_command};
-use crate::report::accounting::CAPABILITY_PROCESS_TREES;
+use crate::peers::capabilities::CAPABILITY_PROCESS_TREES;
 
 impl Jobs {
     /// Validates a new job and completes it into a submission, resolving its dependencies and its home. Also

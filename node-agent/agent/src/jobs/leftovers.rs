@@ -21,7 +21,7 @@ use super::intake::proposal_failure;
 use super::requests::JobResult;
 use super::rows::job_or_task_label;
 use super::{Context, Jobs, peers};
-use crate::report::accounting::CAPABILITY_PROCESS_TREES;
+use crate::peers::capabilities::CAPABILITY_PROCESS_TREES;
 
 impl Jobs {
     /// Cancels a job or one task on behalf of user `uid`, whose permission has been checked.

@@ -10,8 +10,8 @@ use super::Jobs;
 use super::freshness::stale_queue_failure;
 use super::rows::owner_name;
 use super::unapplied::UnappliedJobs;
-use crate::clients::access::Caller;
-use crate::clients::private::Owner;
+use crate::access::Caller;
+use crate::access::private::Owner;
 
 impl Jobs {
     /// Calls [`Jobs::find_job_in`] with the current queue.

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use transport::{NodeId, ProcessId};
 
 use super::Jobs;
-use crate::node::saved::SavedFile;
 use crate::programs::ProcessRegistry;
+use crate::saved::SavedFile;
 
 /// A task and the number of its attempt.
 type AttemptId = (TaskId, u32);

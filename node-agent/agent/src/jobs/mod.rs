@@ -35,9 +35,10 @@ use machine::{cgroup, losses};
 use protocol::peer::{Member, NodeLoadSample};
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 
+use crate::event::Event;
+use crate::options::AgentOptions;
 use crate::peers::{self, Peers};
 use crate::programs::ProcessRegistry;
-use crate::{AgentOptions, Event};
 use freshness::ReplicaFreshness;
 use memory_limit::MemoryEnforcer;
 use meters::AttemptMeters;

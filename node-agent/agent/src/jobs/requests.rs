@@ -16,10 +16,9 @@ use super::output::{AttemptToRead, OutputPosition};
 use super::rows::JobRowBuilder;
 use super::signals::SignalOrder;
 use super::{Context, Jobs, intake, settings, suspension};
-use crate::Event;
-use crate::clients::access::Caller;
-use crate::clients::private::Owner;
-use crate::event::{ReplySender, log_action, send_response};
+use crate::access::Caller;
+use crate::access::private::Owner;
+use crate::event::{Event, ReplySender, log_action, send_response};
 
 impl Jobs {
     pub(crate) fn handle_request(

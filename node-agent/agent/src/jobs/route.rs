@@ -17,8 +17,8 @@ use transport::NodeId;
 use super::Jobs;
 use super::intake::UNCONFIRMED_HINT;
 use super::output::AttemptToRead;
-use crate::clients::access::Caller;
-use crate::clients::private::Owner;
+use crate::access::Caller;
+use crate::access::private::Owner;
 use crate::consensus::set_address_command;
 use crate::event::{ReplySender, send_response};
 

@@ -19,10 +19,10 @@ use transport::NodeId;
 use super::requests::JobResult;
 use super::waiting::WaitingNotes;
 use super::{Context, Jobs};
-use crate::clients::access::Caller;
-use crate::clients::private::Owner;
-use crate::metrics::usage_report::node_name;
-use crate::view;
+use crate::access::Caller;
+use crate::access::private::Owner;
+use crate::bounds::truncate_command;
+use crate::consensus::node_name;
 
 mod note;
 mod reply;
@@ -254,14 +254,14 @@ pub(super) fn command_text(job: &Job, task_index: Option<u32>, in_full: bool) ->
     });
     let words: Vec<_> = words.collect();
     if in_full {
-        return view::truncate_command(&words.join(" "));
+        return truncate_command(&words.join(" "));
     }
     // Show only the program name, because arguments can contain secrets.
     let first = words.first().and_then(|word| word.split_whitespace().next()).unwrap_or_default();
     // A shell line can also start with an assignment, a redirection or a quotation.
     let is_plain = first.chars().all(|letter| letter.is_alphanumeric() || "/._+-".contains(letter));
     let first = if is_plain || matches!(job.spec.program, ProgramSpec::Command(_)) { first } else { "sh" };
-    view::truncate_command(first.rsplit('/').next().unwrap_or(first))
+    truncate_command(first.rsplit('/').next().unwrap_or(first))
 }
 
 /// Maximum number of bytes of a command that are read for a row. It is the length of the longest path.

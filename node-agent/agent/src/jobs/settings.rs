@@ -18,7 +18,8 @@ use transport::NodeId;
 
 use super::intake::proposal_failure;
 use super::requests::JobResult;
-use crate::{AgentOptions, Event};
+use crate::event::Event;
+use crate::options::AgentOptions;
 
 /// The first line of the error when the settings cannot be changed.
 pub(super) const CANNOT_CONFIGURE: &str = "cannot change the queue's settings";

@@ -12,7 +12,7 @@ use jobs::record::TaskRecord;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use crate::Event;
+use crate::event::Event;
 
 #[derive(Debug, Default)]
 pub(super) struct StaleRecords {

@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use transport::NodeId;
 use transport::text::Text;
 
-use crate::clients::access::Caller;
-use crate::clients::private::{Owner, Private};
-use crate::node::saved::SavedFile;
-use crate::report::bounds::truncate_event;
+use crate::access::Caller;
+use crate::access::private::{Owner, Private};
+use crate::bounds::{REPORTED_EVENTS_MAX, truncate_event};
+use crate::saved::SavedFile;
 use job_ends::JobEndWatcher;
 use ring::EventRing;
 
@@ -238,9 +238,6 @@ const REPLY_BYTES_MAX: usize = 900 << 10;
 
 /// Upper estimate of an event's encoded size without its text.
 const EVENT_OVERHEAD_BYTES: usize = 500;
-
-/// Maximum number of its own events that an agent repeats in each report.
-pub(super) const REPORTED_EVENTS_MAX: usize = 32;
 
 #[cfg(test)]
 mod tests {

@@ -12,7 +12,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::Event;
+use crate::event::Event;
 
 /// Fetches the metrics from the agent, and keeps the last ones with their time.
 #[derive(Debug)]

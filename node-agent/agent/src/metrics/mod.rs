@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 
-use cluster::State;
 use cluster::queue::Totals;
 use machine::accounts::fetch_user_names;
 use machine::exit::Failure;
 use protocol::api::usage::UsageQuery;
-use protocol::peer::NodeLoadSample;
 use protocol::view::NodeState;
 
+use crate::event::MetricsInput;
 use crate::jobs::Jobs;
 use crate::peers::Peers;
 use crate::report::NodeStatusReporter;
@@ -19,18 +18,6 @@ use usage_report::usage_rows;
 
 pub(super) mod http;
 pub(super) mod usage_report;
-
-/// The event loop's part of the metrics. The rest is computed outside it.
-#[derive(Debug)]
-pub(super) struct MetricsInput {
-    state: Arc<State>,
-    /// Whether `state` includes everything that was committed before the agent started.
-    is_state_current: bool,
-    /// Each node's name, and its load if it responds.
-    nodes: Vec<(String, Option<NodeLoadSample>)>,
-    /// The name of each node that responds, and the number of its guest processes.
-    guests: Vec<(String, usize)>,
-}
 
 impl NodeStatusReporter {
     pub(crate) fn metrics_input(&self, jobs: &Jobs, peers: &Peers) -> MetricsInput {

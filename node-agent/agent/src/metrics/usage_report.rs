@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use cluster::membership::node_number;
 use cluster::queue::Totals;
 use cluster::{State, StorageFormat};
 use itertools::Itertools;
 use machine::accounts::fetch_user_names;
 use machine::exit::{ExitCode, Failure, OrFail};
-use policy::balance::NodeNumber;
 use protocol::api::Response;
 use protocol::api::usage::{USAGE_ROWS_MAX, UsageQuery, UsageRow};
 use tokio::task::spawn_blocking;
+
+use crate::consensus::node_name;
 
 /// Sums by user ID and node name. `None` stands for all users or all nodes.
 type Sums = BTreeMap<(Option<u32>, Option<String>), Totals>;
@@ -63,13 +63,6 @@ fn sum(state: &State, query: &UsageQuery) -> Sums {
         }
     }
     sums
-}
-
-/// Returns the name of a current or former member, or else the node's number.
-pub(crate) fn node_name(state: &State, number: NodeNumber) -> String {
-    let member = state.membership.nodes().iter().find(|(id, _)| node_number(**id) == number);
-    let name = member.map(|(_, node)| node.name.as_str()).or(state.queue.ledger().former_node_name(number));
-    name.map_or_else(|| number.to_string(), str::to_owned)
 }
 
 const REPORT_FAILED: &str = "cannot make the report";

@@ -6,7 +6,7 @@ use protocol::api::{MoveRequest, RefusalReason, Target};
 use protocol::control::Sharing;
 
 use super::ActiveMoves;
-use crate::clients::access;
+use crate::access;
 use crate::mover::MoveCommand;
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;

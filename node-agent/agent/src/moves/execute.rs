@@ -14,8 +14,7 @@ use transport::ProcessId;
 use super::{
     ActiveMove, ActiveMoves, MoveDetails, QUEUED_WARDEN_COMMANDS_MAX, limits, refuse_if_uid_changed,
 };
-use crate::Event;
-use crate::event::send_response;
+use crate::event::{Event, send_response};
 use crate::log::{EventSubject, LogEntry};
 use crate::mover::{self, Action, MoveCommand, MoveOutcome, Mover, Refusal};
 use crate::peers::{self, Peers};

@@ -10,7 +10,7 @@ use transport::{Capabilities, NodeId};
 use crate::mover::Refusal;
 use crate::mover::limits::{NodeLimits, kernel_has_large_rseq};
 use crate::peers::{Peers, capabilities};
-use crate::supervisor;
+use crate::warden_client;
 
 /// Returns the kernel limits and warden version that a node advertised when it connected.
 pub(crate) fn cached_limits(peers: &Peers, id: NodeId) -> NodeLimits {
@@ -30,7 +30,7 @@ pub(crate) async fn fetch_requirements(socket: &Path, nodes: &[NodeLimits]) -> K
         return KernelRequirements::default();
     }
     let with_rseq = nodes.iter().any(|limits| limits.has_fixed_rseq_size) && kernel_has_large_rseq();
-    supervisor::fetch_requirements(socket, with_rseq).await
+    warden_client::fetch_requirements(socket, with_rseq).await
 }
 
 /// Returns the reasons why a node cannot host a family. Before refusing, it refetches the limits, which may have been

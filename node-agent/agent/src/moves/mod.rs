@@ -18,7 +18,6 @@ mod check;
 pub(super) mod execute;
 pub(super) mod limits;
 pub(super) mod traffic;
-pub(super) mod why;
 
 /// All moves in progress, keyed by an ID that is never reused.
 #[derive(Debug, Default)]
@@ -134,7 +133,7 @@ fn refuse_if_uid_changed(event: mover::Event, uid: u32) -> mover::Event {
 const QUEUED_WARDEN_COMMANDS_MAX: usize = 4;
 
 /// The reason with which an agent or a home warden refuses a request during the family's migration.
-const MIGRATING_REASON: &str = "busy: moving";
+pub(crate) const MIGRATING_REASON: &str = "busy: moving";
 
 #[cfg(test)]
 mod tests {

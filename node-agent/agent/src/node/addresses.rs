@@ -14,8 +14,9 @@ use tokio::time::sleep;
 use transport::endpoint::{AgentEndpoint, EndpointError};
 
 use super::LocalNode;
+use crate::clients;
+use crate::error::AgentError;
 use crate::log::Notice;
-use crate::{AgentError, clients};
 
 /// The configured addresses of this node, and whether the machine still has them.
 #[derive(Debug)]

@@ -1,21 +1,18 @@
-//! This node's identity and addresses, and the agent's place on its machine: service, self-test and shutdown.
+//! This node's identity and addresses, and the agent's place on its machine: service and self-test.
 
 use machine::config::NodeDirs;
 use protocol::api::AgentSettings;
 use protocol::peer::{Member, NodeBoot};
 
+use crate::identity::MachineIdentity;
 use addresses::AddressState;
 use cloned::CloneSuspicion;
-use identity::MachineIdentity;
 
 pub(super) mod addresses;
 pub(super) mod cloned;
 pub mod hardening;
-pub(super) mod identity;
-pub(super) mod saved;
 pub mod self_test;
 pub mod service;
-pub(super) mod shutdown;
 
 /// The local node's description of itself.
 #[derive(Debug)]

@@ -4,24 +4,23 @@ use protocol::control::ToWarden;
 use protocol::view::{EventKind, EventLevel};
 use transport::NodeId;
 use transport::endpoint::{CLOSE_NORMAL, Closed, Connection, Peer};
+use transport::identity::NodeIdentity;
 
 use super::datagrams::receive_datagrams;
-use super::newcomers::{IdentityCheckResult, UnverifiedPeer};
-use super::{DUPLICATE_CLOSE_REASON, DialError, NODE_REMOVED_REASON, PeerAction, Peers};
-use crate::credentials::Credentials;
-use crate::credentials::rotation::REPLACED_CA_CLOSE_REASON;
-use crate::node::cloned::serve_same_key_peer;
-use crate::node::identity::{IdentityVerdict, MachineIdentity, classify_new_peer};
+use super::original::serve_same_key_peer;
+use super::{DUPLICATE_CLOSE_REASON, NODE_REMOVED_REASON, PeerAction, Peers};
+use crate::event::{DialError, IdentityCheckResult, UnverifiedPeer};
+use crate::identity::{IdentityVerdict, MachineIdentity, classify_new_peer};
 
 impl Peers {
-    pub(crate) fn on_connected(&mut self, connection: &Connection, dialled: bool, credentials: &Credentials) {
+    pub(crate) fn on_connected(&mut self, connection: &Connection, dialled: bool, own: &NodeIdentity) {
         let Peer::Node { id, name } = connection.peer() else { return };
         let (id, name) = (*id, name.clone());
         if id == self.me {
             let consensus = self.participant.clone();
             return serve_same_key_peer(connection, id, consensus, self.events.clone());
         }
-        if let Some(reason) = self.rejection_reason(id, connection, credentials) {
+        if let Some(reason) = self.rejection_reason(id, connection, own) {
             connection.close(CLOSE_NORMAL, reason);
             if dialled && reason == REPLACED_CA_CLOSE_REASON {
                 self.on_dial_failed(id, DialError::Other(reason.into()));
@@ -37,12 +36,13 @@ impl Peers {
         &self,
         id: NodeId,
         connection: &Connection,
-        credentials: &Credentials,
+        own: &NodeIdentity,
     ) -> Option<&'static str> {
         if self.cluster_state().membership.removed().contains(&id) {
             return Some(NODE_REMOVED_REASON);
         }
-        credentials.uses_replaced_ca(connection).then_some(REPLACED_CA_CLOSE_REASON)
+        // The connection may predate a rotation of the CA.
+        (!connection.is_peer_certified_by(own.trusted_cas_pem())).then_some(REPLACED_CA_CLOSE_REASON)
     }
 
     /// Handles a new connection to a member. It is used immediately if no machine has connected as that member before;
@@ -55,7 +55,7 @@ impl Peers {
         }
     }
 
-    pub(crate) fn on_identity_checked(&mut self, check: IdentityCheckResult, credentials: &Credentials) {
+    pub(crate) fn on_identity_checked(&mut self, check: IdentityCheckResult, own: &NodeIdentity) {
         let IdentityCheckResult { new_peer, introduction, previous_machine, previous_serial } = check;
         let (id, name) = (new_peer.id, new_peer.name.clone());
         let Some((hello, capabilities)) = introduction else {
@@ -77,7 +77,7 @@ impl Peers {
             }
             return;
         };
-        if let Some(reason) = self.rejection_reason(id, &new_peer.connection, credentials) {
+        if let Some(reason) = self.rejection_reason(id, &new_peer.connection, own) {
             // The node was removed, or its CA was retired, during the identity check.
             new_peer.connection.close(CLOSE_NORMAL, reason);
             return self.abandon_dial(id);
@@ -163,3 +163,6 @@ impl Peers {
         self.actions.push(PeerAction::NotifyWardens(ToWarden::NodeGone { node: name.to_owned() }));
     }
 }
+
+/// Close reason for a connection with a certificate from a replaced CA. Peers compare this text, so it must not change.
+pub(crate) const REPLACED_CA_CLOSE_REASON: &str = "the certificate is one of a former authority";

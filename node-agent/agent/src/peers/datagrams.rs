@@ -11,8 +11,7 @@ use tokio::sync::mpsc;
 use transport::NodeId;
 use transport::endpoint::Connection;
 
-use crate::Event;
-use crate::balance::BalancerMessage;
+use crate::event::{BalancerMessage, Event};
 
 /// Reads a member's datagrams until its connection closes.
 pub(crate) async fn receive_datagrams(connection: Connection, id: NodeId, events: mpsc::Sender<Event>) {

@@ -4,36 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use machine::exit::error_chain;
 use tokio::time::{sleep, timeout};
 use transport::NodeId;
 use transport::endpoint::{AgentEndpoint, CLOSE_NORMAL, Connection, EndpointError};
 
 use super::rpc::REQUEST_TIMEOUT;
-
-/// Why a member could not be reached.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum DialError {
-    /// The member supports none of this node's protocol versions.
-    #[error("{0}")]
-    NoCommonVersion(String),
-    /// Nothing has replied at the member's address.
-    #[error("no answer from UDP {0}")]
-    NoReply(SocketAddr),
-    /// Any other failure, with its description.
-    #[error("{0}")]
-    Other(String),
-}
-
-impl From<EndpointError> for DialError {
-    fn from(error: EndpointError) -> DialError {
-        match error {
-            EndpointError::Version { .. } => DialError::NoCommonVersion(error_chain(&error)),
-            EndpointError::NoReply { addr } => DialError::NoReply(addr),
-            other => DialError::Other(error_chain(&other)),
-        }
-    }
-}
 
 /// Closes the redundant one of two connections to the same peer, after its pending requests have had time to complete.
 pub(super) fn close_duplicate(connection: Connection, duplicates: Arc<()>) {

@@ -11,21 +11,20 @@ use protocol::view::{EventKind, EventLevel, describe_removal};
 use transport::endpoint::{CLOSE_NORMAL, Connection};
 use transport::{Capabilities, NodeId};
 
+use super::capabilities::{
+    self, CAPABILITY_OFFLOADED_ENDS, CAPABILITY_OPEN_ENDS, CAPABILITY_PROCESS_TREES, CAPABILITY_RATES,
+    CAPABILITY_REPEATED_ROWS, CAPABILITY_SLOTS, PORTS_CAPABILITY,
+};
 use super::formats::STORAGE_FORMAT_KEY;
+use super::members::committed_members;
 use super::probe::ECHO_CAPABILITY;
 use super::users::CAPABILITY_USER_NAMES;
-use super::{NODE_REMOVED_REASON, Peer, PeerAction, Peers, capabilities, send_request};
-use crate::Event;
-use crate::balance::adopt::CAPABILITY_SLOTS;
-use crate::consensus::committed_members;
-use crate::flows::{CAPABILITY_OFFLOADED_ENDS, CAPABILITY_OPEN_ENDS, CAPABILITY_RATES};
+use super::{NODE_REMOVED_REASON, Peer, PeerAction, Peers, send_request};
+use crate::bounds::bounded_report_request;
+use crate::event::Event;
+use crate::identity::MachineIdentity;
 use crate::mover::limits::NodeLimits;
 use crate::node::LocalNode;
-use crate::node::identity::MachineIdentity;
-use crate::ports::PORTS_CAPABILITY;
-use crate::report::accounting::CAPABILITY_PROCESS_TREES;
-use crate::report::bounds::bounded_report_request;
-use crate::report::send::CAPABILITY_REPEATED_ROWS;
 
 impl Peers {
     pub(crate) fn on_connection_closed(&mut self, id: NodeId, serial: u64) {

@@ -5,7 +5,8 @@ use transport::endpoint::{CLOSE_NORMAL, Connection};
 use transport::version::FIRST_MSGPACK_VERSION;
 use transport::{Capabilities, NodeId};
 
-use super::{DialError, Peers};
+use super::Peers;
+use crate::event::DialError;
 
 impl Peers {
     /// Records the newest format of a peer. If that is older than the cluster's, closes the connection with a reason

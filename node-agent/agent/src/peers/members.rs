@@ -5,11 +5,12 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use cluster::PEERS_MAX;
+use cluster::membership::Membership;
 use machine::config::{self, ConfigError};
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 
-use crate::node::identity::MachineIdentity;
+use crate::identity::MachineIdentity;
 
 use protocol::peer::Member;
 
@@ -178,6 +179,14 @@ pub(crate) struct StoredMember {
 
 /// Maximum number of alternative addresses per member, separately for its own and for those from other nodes.
 const ALTERNATIVE_ADDRS_MAX: usize = 4;
+
+/// Returns the members in the replicated state that have published an address.
+pub(crate) fn committed_members(membership: &Membership) -> Vec<Member> {
+    let nodes = membership.nodes().iter();
+    nodes
+        .filter_map(|(id, node)| Some(Member { id: *id, name: node.name.clone(), addr: node.addr? }))
+        .collect()
+}
 
 #[cfg(test)]
 mod tests {

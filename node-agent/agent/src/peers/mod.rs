@@ -16,12 +16,11 @@ use tokio::time::sleep;
 use transport::endpoint::{AgentEndpoint, CLOSE_NORMAL, Closed, Connection, EndpointError};
 use transport::{Capabilities, NodeId, join};
 
-use crate::Event;
+use crate::event::{DialError, Event, UnverifiedPeer};
 use crate::log::{EventSubject, LogEntry};
 use crate::mover::Refusal;
 use dialling::{close_duplicate, close_if_silent, dial_first_reachable};
 use members::Members;
-use newcomers::UnverifiedPeer;
 use peer::{ActiveConnection, RedialTimer};
 
 mod admit;
@@ -33,16 +32,19 @@ mod formats;
 #[cfg(test)]
 mod fuzz;
 mod liveness;
+pub(super) mod load_history;
 pub mod members;
 mod names;
 pub(super) mod newcomers;
+pub(super) mod original;
 mod peer;
 pub(super) mod probe;
 mod rpc;
 pub(super) mod users;
 
-pub(super) use dialling::{DUPLICATE_CLOSE_REASON, DialError};
-pub(super) use peer::Peer;
+pub(super) use admit::REPLACED_CA_CLOSE_REASON;
+pub(super) use dialling::DUPLICATE_CLOSE_REASON;
+pub(super) use peer::{Peer, peer_warden_ip};
 pub(super) use rpc::{offer_refusals, send_if_connected, send_request, serve};
 
 /// The other members of the cluster and the state of the connections to them.

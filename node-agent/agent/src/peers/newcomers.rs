@@ -14,33 +14,8 @@ use transport::endpoint::{AgentEndpoint, CLOSE_NORMAL, Connection};
 use transport::{Capabilities, NodeId};
 
 use super::{Peers, capabilities, send_request, serve};
-use crate::Event;
-use crate::node::identity::{MachineIdentity, is_later_boot};
-
-/// A connection whose peer has a member's certificate but has not been admitted as that member yet.
-#[derive(Debug)]
-pub(crate) struct UnverifiedPeer {
-    pub(super) id: NodeId,
-    pub(super) name: String,
-    pub(super) connection: Connection,
-    pub(super) is_outgoing: bool,
-    /// Set to the connection's serial number once the peer is accepted as a member. The peer's requests wait until
-    /// then.
-    pub(super) admission_signal: watch::Sender<Option<u64>>,
-}
-
-/// The result of checking whether a newly connected peer is the node's known machine or a clone of its disk.
-#[derive(Debug)]
-pub(crate) struct IdentityCheckResult {
-    pub(super) new_peer: UnverifiedPeer,
-    /// The new peer's `Hello` and capabilities, or `None` if it did not reply.
-    pub(super) introduction: Option<(Hello, Capabilities)>,
-    /// Another machine that still replies with the new peer's node identity, and the connection to it if one had to be
-    /// opened.
-    pub(super) previous_machine: Option<(MachineIdentity, Option<Connection>)>,
-    /// Serial number of the connection to this node ID that was in use when the check for a cloned disk started.
-    pub(super) previous_serial: Option<u64>,
-}
+use crate::event::{Event, IdentityCheckResult, UnverifiedPeer};
+use crate::identity::{CLONE_CLOSE_REASON_PREFIX, MachineIdentity, is_later_boot};
 
 impl UnverifiedPeer {
     /// Starts serving the connection. Only `Hello` and `Capabilities` requests are answered until it is admitted.
@@ -201,11 +176,6 @@ const IDENTITY_CHECKS_PER_PEER_MAX: usize = 4;
 
 /// Number of refused machines with cloned disks that are remembered, so that each is logged only once.
 const REFUSED_CLONES_MAX: usize = 64;
-
-/// Close reason for a machine with a cloned disk, followed by the address of the original. Peers parse this text, so it
-/// must not change.
-pub(crate) const CLONE_CLOSE_REASON_PREFIX: &str =
-    "this is a copied disk: its node lives on another machine, at ";
 
 /// When a new machine connects as a known node, how long that node's previous machine has to prove that it is still
 /// running. Agents report once a second, and the new peer's requests time out after five.

@@ -8,8 +8,8 @@ use protocol::peer::{NodeBoot, Report, UsageReport};
 use transport::Capabilities;
 use transport::endpoint::Connection;
 
-use super::dialling::DialError;
-use crate::report::history::LoadHistory;
+use super::load_history::LoadHistory;
+use crate::event::DialError;
 
 /// This node's state for one other node.
 #[derive(Debug, Default)]
@@ -103,3 +103,12 @@ impl Peer {
 const REDIAL_BACKOFF_MIN: Duration = Duration::from_millis(500);
 /// Longest delay between two dials of a peer.
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
+
+/// Returns the IP address of a node's wardens. This is the address from which its agent connected, unless that is of
+/// another address family than `advertised`, the address that the node advertises.
+pub(crate) fn peer_warden_ip(home: Option<&Peer>, advertised: Option<IpAddr>) -> Option<IpAddr> {
+    let observed = home.and_then(Peer::active_connection).map(|connection| connection.remote_address().ip());
+    observed
+        .filter(|observed| advertised.is_none_or(|advertised| advertised.is_ipv4() == observed.is_ipv4()))
+        .or(advertised)
+}

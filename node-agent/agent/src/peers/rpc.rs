@@ -5,20 +5,22 @@ use std::time::Duration;
 
 use cluster::Participant;
 use machine::exit::error_chain;
+use protocol::api::{ForwardedRequest, Response};
 use protocol::exchange::{self, Encoding};
 use protocol::peer::{PeerRequest, PeerResponse};
+use tokio::io::AsyncWrite;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 use transport::NodeId;
 use transport::channel::StreamKind;
 use transport::endpoint::{CLOSE_NORMAL, Connection};
-use transport::frame::FrameError;
+use transport::frame::{FrameError, Writer};
 use transport::text::Text;
 
 use super::Peers;
-use crate::balance::BalancerMessage;
+use crate::access::load_caller;
+use crate::event::{BalancerMessage, Event};
 use crate::mover::Refusal;
-use crate::{Event, forward};
 
 impl Peers {
     /// Sends a request to a peer in the background, and passes the balancer the message that `to_message` makes of the
@@ -108,7 +110,7 @@ pub(crate) async fn serve(
             let Some((request, encoding)) = read_request.await else { return sender.finish() };
             if let PeerRequest::Forwarded(forwarded) = request {
                 if admitted_serial.wait_for(Option::is_some).await.is_ok() {
-                    forward::serve_stream(id, forwarded, &mut sender, encoding, &events).await;
+                    serve_forwarded(id, forwarded, &mut sender, encoding, &events).await;
                 }
                 return sender.finish();
             }
@@ -135,6 +137,34 @@ pub(crate) async fn serve(
         Event::PeerDisconnected { id, serial }.send_to(&events).await;
     }
 }
+
+/// Passes a request that node `id` has forwarded to the event loop, and writes the responses to its stream.
+async fn serve_forwarded(
+    id: NodeId,
+    request: Box<ForwardedRequest>,
+    stream: &mut Writer<impl AsyncWrite + Unpin>,
+    encoding: Encoding,
+    events: &mpsc::Sender<Event>,
+) {
+    load_caller(request.uid).await;
+    let (reply, started) = oneshot::channel();
+    Event::RequestForwarded { id, request, reply }.send_to(events).await;
+    let Ok(mut pending) = started.await else { return };
+    // Wait for the final response even if the peer has stopped reading, or it could start work beyond its quota.
+    let mut is_read = true;
+    while let Some(response) = pending.responses.recv().await {
+        if is_read {
+            let sent = timeout(WRITE_TIMEOUT, exchange::send(stream, &response, encoding)).await;
+            is_read = matches!(sent, Ok(Ok(())));
+        }
+        if !matches!(response, Response::Progress { .. }) {
+            return;
+        }
+    }
+}
+
+/// Time after which a peer that does not read gets no more responses.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of requests that are read from one member at a time. Each can have the maximum message size, and a
 /// member can open a thousand streams.

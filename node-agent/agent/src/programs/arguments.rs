@@ -14,10 +14,10 @@ use std::time::{Duration, Instant};
 use machine::procfs::{self, Process};
 use parking_lot::Mutex;
 
-use crate::clients::access::Caller;
-use crate::clients::private::Owner;
+use crate::access::Caller;
+use crate::access::private::Owner;
+use crate::bounds::truncate_command;
 use crate::programs::managed::exec_lock;
-use crate::view::truncate_command;
 
 /// Returns the command lines that the caller may read, by PID.
 pub(crate) fn command_lines<'a>(

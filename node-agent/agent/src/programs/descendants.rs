@@ -17,7 +17,7 @@ use wardens::confined;
 use super::ProcessRegistry;
 use super::managed::{ManagementLimit, exec_lock};
 use super::runs::{Attempt, Run};
-use crate::is_recent;
+use crate::clock::is_recent;
 
 /// Cache of the node's processes from earlier scans of `/proc`.
 #[derive(Debug, Default)]

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::ProcessRegistry;
-use crate::Event;
+use crate::event::Event;
 use crate::peers::Peers;
 
 /// A measurement of the copy-on-write memory of processes that may leave home. It earns no credit if it is dropped.

@@ -18,7 +18,7 @@ use protocol::view::EventKind;
 use transport::{KeyHash, ProcessId};
 use wardens::cooldown::ActiveCooldown;
 
-use crate::clients::access::{self, Caller};
+use crate::access::{self, Caller};
 use crate::log::EventSubject;
 use crate::peers::Peers;
 use crate::run_report::ObservedRuns;

@@ -15,7 +15,7 @@ use protocol::peer::{BodySample, NodeAbilities};
 
 use super::ProcessRegistry;
 use super::managed::ManagementLimit;
-use crate::clients::access::Caller;
+use crate::access::Caller;
 use crate::mover::Refusal;
 use crate::mover::place::{HostingCapacity, check_admission};
 use crate::peers::Peers;

@@ -4,7 +4,7 @@ use protocol::control::ToWarden;
 use transport::ProcessId;
 
 use super::ProcessRegistry;
-use crate::supervisor::{self, WardenError};
+use crate::warden_client::{self, WardenError};
 
 impl ProcessRegistry {
     /// Tells the home warden of each family that is away whether its processes may separate and migrate one by one.
@@ -25,7 +25,7 @@ impl ProcessRegistry {
         }
         tokio::spawn(async move {
             for _ in 0..WARDEN_NOTIFY_ATTEMPTS {
-                let sent = supervisor::notify(&socket, &ToWarden::Split(may_split)).await;
+                let sent = warden_client::notify(&socket, &ToWarden::Split(may_split)).await;
                 // Wardens of earlier releases close the connection, and never split.
                 if !matches!(sent, Err(WardenError::Timeout)) {
                     return;

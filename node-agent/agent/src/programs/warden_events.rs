@@ -19,16 +19,16 @@ use wardens::{LossRecord, sharer_loss};
 
 use super::ProcessRegistry;
 use super::activity::Query;
-use crate::Event;
+use crate::event::Event;
 use crate::log::{EventSubject, LogEntry};
 use crate::peers::{self, Peers};
-use crate::supervisor::{self, WardenError};
+use crate::warden_client::{self, WardenError};
 
 /// Requests the first status of a newly started warden, so that the agent can watch for its exit.
 pub(crate) async fn fetch_new_warden_status(socket: PathBuf, events: mpsc::Sender<Event>) {
     for _ in 0..WARDEN_STATUS_ATTEMPTS {
         let requested_at = Instant::now();
-        match supervisor::fetch_status(&socket).await {
+        match warden_client::fetch_status(&socket).await {
             Err(WardenError::Gone) => return,
             // A guest warden replies only once the home warden has connected.
             Err(_) => {}
@@ -41,11 +41,11 @@ pub(crate) async fn fetch_new_warden_status(socket: PathBuf, events: mpsc::Sende
 
 pub(crate) async fn poll_warden(socket: PathBuf, events: mpsc::Sender<Event>) {
     let requested_at = Instant::now();
-    let status = supervisor::fetch_status(&socket).await;
+    let status = warden_client::fetch_status(&socket).await;
     let is_guest = status.as_ref().is_ok_and(|status| status.role == WardenRole::Guest);
     Event::WardenStatusReceived { socket: socket.clone(), requested_at, status }.send_to(&events).await;
     if is_guest {
-        let round_trips_per_s = supervisor::fetch_direct_channel_nodes(&socket).await;
+        let round_trips_per_s = warden_client::fetch_direct_channel_nodes(&socket).await;
         Event::DirectChannelTraffic { socket, round_trips_per_s }.send_to(&events).await;
     }
 }
@@ -53,7 +53,7 @@ pub(crate) async fn poll_warden(socket: PathBuf, events: mpsc::Sender<Event>) {
 /// Requests a warden's status, and then waits for its family's next activity.
 async fn wait_for_activity(socket: PathBuf, events: mpsc::Sender<Event>) {
     let requested_at = Instant::now();
-    let is_supported = match supervisor::start_watching(&socket).await {
+    let is_supported = match warden_client::start_watching(&socket).await {
         Ok((status, mut connection)) => {
             Event::WardenStatusReceived { socket: socket.clone(), requested_at, status: Ok(status) }
                 .send_to(&events)
@@ -98,7 +98,7 @@ impl ProcessRegistry {
     pub(crate) fn terminate_sharers_of_dead_wardens(&self) {
         let is_dead = |record: &&PathBuf| {
             let socket = record.with_extension("sock");
-            self.families.status(&socket).is_none() && !supervisor::is_listening(&socket)
+            self.families.status(&socket).is_none() && !warden_client::is_listening(&socket)
         };
         let records = self.supervisor.files_with_extension(sharer_loss::RECORD_EXTENSION);
         let orphaned = records.iter().filter(is_dead).cloned();
@@ -157,7 +157,7 @@ impl ProcessRegistry {
     ) -> Option<LogEntry> {
         // A warden that exits cleanly removes its socket once it has notified its peer. A new warden may already be
         // listening on the same path.
-        if !socket.exists() || supervisor::is_listening(socket) {
+        if !socket.exists() || warden_client::is_listening(socket) {
             return None;
         }
         self.terminate_sharers_of_dead_wardens();
@@ -248,7 +248,7 @@ pub(crate) fn notify_wardens(sockets: Vec<PathBuf>, message: &ToWarden) {
     for socket in sockets {
         let message = message.clone();
         tokio::spawn(async move {
-            if let Err(error) = supervisor::notify(&socket, &message).await {
+            if let Err(error) = warden_client::notify(&socket, &message).await {
                 tracing::debug!("cannot notify warden {}: {}", socket.display(), error_chain(&error));
             }
         });

@@ -10,10 +10,6 @@ use crate::jobs::JobUsage;
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
 
-/// Name of the capability with which a node advertises that it enforces `--mem-limit`, and kills the processes that a
-/// finished job has left running.
-pub(crate) const CAPABILITY_PROCESS_TREES: &str = "manages process trees";
-
 impl Peers {
     /// Returns the usage that a peer has reported, unless it is out of date.
     pub(crate) fn reported_usage(&self, id: NodeId) -> Option<&UsageReport> {

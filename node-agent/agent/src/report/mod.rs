@@ -10,19 +10,17 @@ use protocol::view::{
     ClosedReason, Coverage, Flow, FlowKind, GuestSilence, LoggedEvent, Process, ProcessRef, ProcessState,
 };
 
+use crate::bounds::VIEW_PROCESSES_MAX;
 use crate::moves::ActiveMoves;
 use crate::peers::Peers;
+use crate::peers::load_history::LoadHistory;
 use crate::programs::ProcessRegistry;
 use crate::programs::families::Family;
 use crate::programs::managed::exec_lock;
-use crate::view;
-use history::LoadHistory;
 use sample::LoadSampler;
 use send::SentRows;
 
 pub(super) mod accounting;
-pub(super) mod bounds;
-pub(super) mod history;
 mod sample;
 pub(super) mod send;
 
@@ -66,7 +64,7 @@ impl NodeStatusReporter {
         let pids = pids_to_report(programs).into_iter();
         let processes = pids.filter_map(|pid| self.home_process_row(programs, moves, pid, now)).collect();
         let flows = programs.families.running_away();
-        let flows = view::sum_flows(flows.map(|family| forwarded_call_flow(programs, family)));
+        let flows = sum_flows(flows.map(|family| forwarded_call_flow(programs, family)));
         Report {
             incarnation: self.report.incarnation,
             sample,
@@ -107,7 +105,7 @@ impl NodeStatusReporter {
         report.processes.extend(new.filter_map(|pid| self.home_process_row(programs, moves, pid, now)));
         // Reading a CPU clock is the cheapest check that a process exists, and needs no permission.
         report.processes.retain(|process| clock::cpu_time_ns(process.pid).is_ok());
-        report.processes.truncate(view::VIEW_PROCESSES_MAX);
+        report.processes.truncate(VIEW_PROCESSES_MAX);
         report
     }
 
@@ -199,12 +197,12 @@ pub(super) fn estimate_call_waits(processes: &mut [Process], peers: &Peers) {
 }
 
 /// Returns the PIDs of the managed processes, and of the children in families that are away, which count as managed
-/// while their warden lists them. Returns at most [`view::VIEW_PROCESSES_MAX`].
+/// while their warden lists them. Returns at most [`VIEW_PROCESSES_MAX`].
 fn pids_to_report(programs: &ProcessRegistry) -> Vec<u32> {
     let members = programs.families.away_or_moving().flat_map(Family::pids);
     let others = members.filter(|pid| programs.managed.get(*pid).is_none());
     let mut pids: Vec<u32> = programs.managed.pids().into_iter().chain(others).collect();
-    if pids.len() > view::VIEW_PROCESSES_MAX {
+    if pids.len() > VIEW_PROCESSES_MAX {
         // The list will be truncated, so interleave the users to give each a fair share.
         let mut counts = HashMap::new();
         let mut next_rank = |pid| {
@@ -213,7 +211,7 @@ fn pids_to_report(programs: &ProcessRegistry) -> Vec<u32> {
         };
         let mut ranked: Vec<(u32, u32)> = pids.iter().map(|pid| (next_rank(*pid), *pid)).collect();
         ranked.sort_unstable();
-        pids = ranked.into_iter().take(view::VIEW_PROCESSES_MAX).map(|(_, pid)| pid).collect();
+        pids = ranked.into_iter().take(VIEW_PROCESSES_MAX).map(|(_, pid)| pid).collect();
     }
     pids
 }
@@ -241,6 +239,23 @@ fn locate_process(programs: &ProcessRegistry, moves: &ActiveMoves, pid: u32) -> 
             .and_then(|family| family.status.recovery.as_ref())
             .map(Coverage::from),
     }
+}
+
+/// Sums flows of the same kind between the same two nodes.
+#[must_use]
+pub fn sum_flows(flows: impl IntoIterator<Item = Flow>) -> Vec<Flow> {
+    let mut sums: Vec<Flow> = Vec::new();
+    for flow in flows {
+        let same = |sum: &&mut Flow| sum.from == flow.from && sum.to == flow.to && sum.kind == flow.kind;
+        match sums.iter_mut().find(same) {
+            Some(sum) => {
+                sum.calls_per_s += flow.calls_per_s;
+                sum.bytes_per_s += flow.bytes_per_s;
+            }
+            None => sums.push(flow),
+        }
+    }
+    sums
 }
 
 fn forwarded_call_flow(programs: &ProcessRegistry, family: &Family) -> Flow {

@@ -9,12 +9,10 @@ use transport::NodeId;
 use transport::endpoint::CLOSE_NORMAL;
 
 use super::NodeStatusReporter;
-use super::bounds::bounded_report_request;
+use crate::bounds::bounded_report_request;
+use crate::peers::capabilities::CAPABILITY_REPEATED_ROWS;
 use crate::peers::{self, Peers};
 use crate::programs::ProcessRegistry;
-
-/// Name of the capability with which a node advertises that it understands [`Report::repeats_rows`].
-pub(crate) const CAPABILITY_REPEATED_ROWS: &str = "keeps the rows of reports";
 
 /// The rows of the latest report, and how often each peer has been sent a report since they changed.
 #[derive(Debug, Default)]

@@ -9,12 +9,10 @@ use protocol::peer::{GuestUsage, PeerRequest, PeerResponse};
 use tokio::time::timeout;
 use transport::{NodeId, wire};
 
+use crate::event::GuestTimes;
 use crate::peers::{self, Peers};
 use crate::programs::families::Families;
-use crate::supervisor;
-
-/// The stays of this home's families that each guest has reported.
-pub(crate) type GuestTimes = Vec<(NodeId, Vec<GuestUsage>)>;
+use crate::warden_client;
 
 /// Asks the named guests, and omits those that do not reply in time.
 pub(crate) fn fetch(guests: &[String], peers: &Peers) -> impl Future<Output = GuestTimes> + use<> {
@@ -42,7 +40,7 @@ pub(crate) fn answer(
     let active = hosted.map(|(socket, _)| socket.clone()).filter(|socket| !families.is_idle(socket));
     let current = join_all(active.map(|socket| async move {
         // A warden publishes its CPU time when it is asked for its status, and when it exits.
-        let _ = timeout(GUEST_TIMEOUT / 2, supervisor::fetch_status(&socket)).await;
+        let _ = timeout(GUEST_TIMEOUT / 2, warden_client::fetch_status(&socket)).await;
         let bytes = std::fs::read(socket.with_extension(CPU_TIME_EXTENSION)).ok()?;
         let GuestCpuTime { family, warden, cpu_ms, .. } = wire::decode(&bytes).ok()?;
         Some(GuestUsage { family, warden, cpu_ms, memory_bytes: None })

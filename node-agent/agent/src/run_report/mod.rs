@@ -11,8 +11,9 @@ use protocol::api::Response;
 use protocol::view::{EventKind, EventLevel, RunOutlook};
 use transport::ProcessId;
 
+use crate::access::Caller;
 use crate::balance::RunConditions;
-use crate::clients::access::Caller;
+use crate::event::EndedRun;
 use crate::log::LogEntry;
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
@@ -49,16 +50,6 @@ struct FailedMigration {
     at: Instant,
     /// The name of the process, and the reason.
     text: String,
-}
-
-/// A run whose report waits for the last CPU times of its guests.
-#[derive(Debug)]
-pub(crate) struct EndedRun {
-    mark: RunMark,
-    uid: u32,
-    run_ms: u64,
-    reaped_cpu_ms: u64,
-    pub(crate) guests: Vec<String>,
 }
 
 impl ObservedRuns {

@@ -24,9 +24,8 @@ use transport::{NodeId, ProcessId};
 
 use crate::mover::place::WithheldResources;
 use crate::node::self_test::SelfTestStatus;
-use client::connect_if_alive;
+use crate::warden_client::{WardenConnection, WardenError, connect_if_alive, is_listening};
 
-mod client;
 pub(super) mod leftovers;
 mod listing;
 pub(super) mod page_store;
@@ -34,12 +33,8 @@ pub(super) mod tasks;
 mod udp_ports;
 mod warden_files;
 
-pub(super) use client::{
-    WardenConnection, WardenError, fetch_direct_channel_nodes, fetch_requirements, fetch_status,
-    fetch_traffic, is_listening, notify, set_lingering, start_watching,
-};
 pub(super) use listing::DirListing;
-pub(super) use udp_ports::{NoUdpPorts, UdpPortQuota};
+pub(super) use udp_ports::UdpPortQuota;
 
 /// Starts and finds this node's wardens, and holds the settings that they are started with.
 #[derive(Debug)]

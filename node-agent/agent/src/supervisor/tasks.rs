@@ -11,10 +11,10 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use transport::ProcessId;
 
-use super::{WardenError, WardenSupervisor};
-use crate::Event;
+use super::WardenSupervisor;
+use crate::event::Event;
 use crate::mover::{self, INSPECTION_TIMEOUT, Refusal};
-use crate::peers::Peer;
+use crate::warden_client::WardenError;
 
 /// Passes commands and replies between the state machine of one migration and the home warden, starting the warden if
 /// necessary.
@@ -66,15 +66,6 @@ pub(crate) async fn drive_home_warden(
     if let Err(error) = relay.await {
         notify_mover(mover::Event::WardenLost(error_chain(&error))).await;
     }
-}
-
-/// Returns the IP address of a node's wardens. This is the address from which its agent connected, unless that is of
-/// another address family than `advertised`, the address that the node advertises.
-pub(crate) fn peer_warden_ip(home: Option<&Peer>, advertised: Option<IpAddr>) -> Option<IpAddr> {
-    let observed = home.and_then(Peer::active_connection).map(|connection| connection.remote_address().ip());
-    observed
-        .filter(|observed| advertised.is_none_or(|advertised| advertised.is_ipv4() == observed.is_ipv4()))
-        .or(advertised)
 }
 
 /// Handles a peer's request to start a guest warden here. `home_ip` is the address of the peer's wardens.

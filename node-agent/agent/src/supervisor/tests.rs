@@ -7,6 +7,7 @@ use protocol::control::ResourceNeeds;
 use transport::{Epoch, KeyHash};
 
 use super::*;
+use crate::warden_client::fetch_status;
 use machine::exit::error_chain;
 
 /// Returns a supervisor that runs `script` in place of a warden.

@@ -3,21 +3,12 @@
 use machine::accounts::user_name;
 use machine::config::UdpPortRange;
 use machine::shares::{QuotaClaim, QuotaExceeded, Quotas};
-use thiserror::Error;
+
+use crate::warden_client::NoUdpPorts;
 
 /// Per-user count of the UDP ports used by the wardens that this agent has started.
 #[derive(Debug)]
 pub(crate) struct UdpPortQuota(Quotas);
-
-/// No warden can be started for a user, whose families already occupy as many UDP ports as one user may.
-#[derive(Debug, Error)]
-#[error(
-    "{user} has {family_count} families that use this node's UDP ports, and no more ports are free for that user"
-)]
-pub(crate) struct NoUdpPorts {
-    user: String,
-    family_count: u64,
-}
 
 impl UdpPortQuota {
     pub(crate) fn new(range: &UdpPortRange) -> UdpPortQuota {

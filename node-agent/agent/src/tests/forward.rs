@@ -7,8 +7,8 @@ use machine::accounts::{load_user, look_up_user_name};
 use protocol::api::ForwardedRequest;
 use protocol::api::jobs::JobRequest;
 
-use super::super::forward::PendingResponses;
 use super::*;
+use crate::event::PendingResponses;
 
 const BRAVO: NodeId = NodeId([2; 32]);
 const OWNER: u32 = 54_123;

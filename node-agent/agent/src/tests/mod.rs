@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use cluster::Participant;
 use machine::config::{NodeDirs, NodeFile};
@@ -15,7 +15,7 @@ use protocol::control::{
 };
 use protocol::peer::{Member, PeerRequest, PeerResponse};
 use tokio::net::UnixListener;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use transport::frame::{Reader, Writer};
 use transport::identity::CertificateAuthority;
@@ -23,7 +23,8 @@ use transport::version::Versions;
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
 
 use super::*;
-use crate::clients::access::Caller;
+use crate::access::Caller;
+use crate::event::Event;
 use crate::mover::Refusal;
 use crate::mover::place::WithheldResources;
 use crate::peers::members::Members;

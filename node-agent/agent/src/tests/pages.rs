@@ -70,7 +70,7 @@ async fn the_pages_of_a_large_cluster_have_each_process_once() {
 async fn a_page_names_its_viewer_and_hides_the_arguments_of_others() {
     let mut alpha = alpha();
     alpha.agent.programs.managed.manage(&alpha.process);
-    let full = crate::view::truncate_command(&procfs::command_line(&alpha.process));
+    let full = crate::bounds::truncate_command(&procfs::command_line(&alpha.process));
     let name = alpha.process.comm.clone();
     for (caller, command) in [(ROOT, full), (STRANGER, name)] {
         let shown = alpha.view_page(caller, &ViewQuery::default()).view;

@@ -4,7 +4,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use super::*;
-use crate::clients::permissions::{Action, CallerRole};
+use crate::access::permissions::{Action, CallerRole};
 
 const OWNER: u32 = 64_123;
 const OTHER: u32 = 64_124;

@@ -5,8 +5,11 @@ use std::collections::HashMap;
 use protocol::api::Response;
 use protocol::exchange::Message;
 use protocol::peer::{BodySample, Report};
-use protocol::view::{Flow, LoggedEvent, Node, NodeState, Process, ProcessState, View};
+use protocol::view::{LoggedEvent, Node, NodeState, Process, ProcessState, View};
 use transport::NodeId;
+
+pub use crate::bounds::VIEW_PROCESSES_MAX;
+pub use crate::report::sum_flows;
 
 mod overview;
 pub(crate) mod page;
@@ -92,23 +95,6 @@ pub fn merged_processes(nodes: &[NodeSnapshot<'_>], is_selected: impl Fn(NodeId)
         .collect()
 }
 
-/// Sums flows of the same kind between the same two nodes.
-#[must_use]
-pub fn sum_flows(flows: impl IntoIterator<Item = Flow>) -> Vec<Flow> {
-    let mut sums: Vec<Flow> = Vec::new();
-    for flow in flows {
-        let same = |sum: &&mut Flow| sum.from == flow.from && sum.to == flow.to && sum.kind == flow.kind;
-        match sums.iter_mut().find(same) {
-            Some(sum) => {
-                sum.calls_per_s += flow.calls_per_s;
-                sum.bytes_per_s += flow.bytes_per_s;
-            }
-            None => sums.push(flow),
-        }
-    }
-    sums
-}
-
 /// Drops processes from the end of the view in a response, and then the oldest load samples, until it fits into one
 /// message.
 #[must_use]
@@ -130,12 +116,6 @@ pub fn shrink_to_fit_message(mut response: Response) -> Response {
         }
     }
     response
-}
-
-/// Truncates a command line to `COMMAND_CHARS_MAX` characters, so that it fits in a table or a frame.
-#[must_use]
-pub fn truncate_command(command: &str) -> String {
-    command.chars().take(COMMAND_CHARS_MAX).collect()
 }
 
 /// The guests' measurements of bodies, by the name of the home and the PID there.
@@ -184,17 +164,11 @@ fn node_row(node: &NodeSnapshot<'_>) -> Node {
     }
 }
 
-/// Maximum number of processes in a status report, in the view that `ps` shows, and on one page of the dashboard's.
-pub const VIEW_PROCESSES_MAX: usize = 1500;
-
 /// Maximum number of flows between nodes in the cluster view that the dashboard shows.
 const VIEW_FLOWS_MAX: usize = 1000;
 
 /// Maximum number of migrations in progress in the cluster view that the dashboard shows.
 const VIEW_MOVES_MAX: usize = 500;
-
-/// Maximum length of a command line in the cluster view that `ps` and the dashboard show, in characters.
-const COMMAND_CHARS_MAX: usize = 200;
 
 #[cfg(test)]
 mod tests {
@@ -346,7 +320,7 @@ mod tests {
 
     #[test]
     fn a_view_of_a_large_cluster_fits_a_message() {
-        let command = "€".repeat(COMMAND_CHARS_MAX);
+        let command = crate::bounds::truncate_command(&"€".repeat(10_000));
         let full_report = report(vec![Process { command, ..process("alpha") }; VIEW_PROCESSES_MAX], vec![]);
         let nodes: Vec<_> = (0..255)
             .map(|id| {
@@ -372,7 +346,7 @@ mod tests {
 
     #[test]
     fn flows_between_the_same_nodes_are_summed() {
-        let flow = |from: &str, calls_per_s| Flow {
+        let flow = |from: &str, calls_per_s| protocol::view::Flow {
             from: from.into(),
             to: "alpha".into(),
             kind: FlowKind::Calls,

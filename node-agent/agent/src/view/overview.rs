@@ -9,9 +9,9 @@ use protocol::peer::Report;
 use protocol::view::{NodeState, Process, ProcessDetails, ProcessState, View};
 
 use super::{NodeSnapshot, VIEW_PROCESSES_MAX};
-use crate::clients::access::Caller;
-use crate::clients::permissions::Action;
-use crate::clients::private::Owner;
+use crate::access::Caller;
+use crate::access::permissions::Action;
+use crate::access::private::Owner;
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
 use crate::programs::arguments::command_lines;

@@ -8,15 +8,7 @@ use machine::procfs;
 use transport::{NodeId, ProcessId};
 
 use crate::balance::measure::history::program_key;
-
-/// A runnable process.
-#[derive(Debug)]
-pub(super) struct Computing {
-    pub(super) process: ProcessId,
-    pub(super) cpu: Duration,
-    /// The key of its program, unless it is still starting, is a mere fork, or has threads or too much memory.
-    pub(super) program: Option<String>,
-}
+use crate::event::Computing;
 
 #[derive(Default)]
 pub(super) struct Member {

@@ -19,17 +19,13 @@ use std::collections::BTreeMap;
 
 use machine::mark::RunMark;
 use machine::shares::Quotas;
-use protocol::balance::{SlotGrant, SlotRequest};
-use protocol::control::AdoptionOutcome;
-use transport::{Epoch, NodeId, ProcessId};
+use protocol::balance::SlotRequest;
+use transport::{NodeId, ProcessId};
 
 use self::founders::ShortRuns;
 pub(super) use self::hosted::HostedSlots;
 use self::run::AdoptingRun;
-use self::watcher::Sighting;
-
-/// Name of the capability with which a node advertises that it answers slot requests.
-pub(crate) const CAPABILITY_SLOTS: &str = "grants slots";
+use crate::event::Adoption;
 
 /// The runs of this home that have had a family which could adopt.
 #[derive(Debug)]
@@ -49,16 +45,6 @@ impl Default for Adopter {
     }
 }
 
-/// A process, and the family that is asked to adopt it.
-#[derive(Clone, Debug)]
-pub(crate) struct Adoption {
-    pub(crate) process: ProcessId,
-    pub(crate) family: ProcessId,
-    pub(crate) guest: NodeId,
-    pub(crate) epoch: Epoch,
-    program: String,
-}
-
 /// An action that the agent performs for one run.
 #[derive(Debug)]
 pub(crate) enum AdoptionAction {
@@ -70,20 +56,6 @@ pub(crate) enum AdoptionAction {
     Adopt(Adoption),
     /// Log how many processes a family has adopted at a guest.
     LogTotal { family: ProcessId, guest: NodeId, uid: u32, count: u32 },
-}
-
-/// An event of one run.
-#[derive(Debug)]
-pub(crate) enum AdoptionMessage {
-    Sighted(Sighting),
-    /// The warden's reply, or `None` if it was too busy to give one.
-    LingerReplied {
-        family: ProcessId,
-        is_accepted: Option<bool>,
-    },
-    SlotsGranted(NodeId, Option<SlotGrant>),
-    Adopted(Adoption),
-    Ended(Adoption, AdoptionOutcome),
 }
 
 /// The limits on the runs that adopt at the same time, each of which takes a thread.

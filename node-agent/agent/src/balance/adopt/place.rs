@@ -10,10 +10,10 @@ use policy::balance::profile::Run;
 use protocol::control::{AdoptedUsage, AdoptionOutcome, FAMILY_SLOTS_MAX};
 use transport::ProcessId;
 
-use super::member::Computing;
+use super::AdoptionAction;
 use super::run::{AdoptingRun, FamilyState};
-use super::{Adoption, AdoptionAction, AdoptionMessage};
 use crate::balance::{Action, Balancer, Context, to_mib};
+use crate::event::{Adoption, AdoptionMessage, Computing};
 
 impl Balancer {
     pub(crate) fn on_adoption_message(

@@ -8,7 +8,8 @@ use policy::balance::adoption::ProgramRecord;
 use protocol::balance::SlotGrant;
 use transport::{Epoch, NodeId, ProcessId};
 
-use super::watcher::{Sighting, Watcher};
+use super::watcher::Watcher;
+use crate::event::Sighting;
 use crate::programs::families::{Families, Family};
 
 #[derive(Debug, Default)]

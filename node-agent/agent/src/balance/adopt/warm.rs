@@ -10,10 +10,11 @@ use protocol::balance::SlotRequest;
 use protocol::control::WardenStatus;
 use transport::{NodeId, ProcessId};
 
+use super::AdoptionAction;
 use super::run::{FamilyState, WarmFamily, exists};
 use super::watcher::Watcher;
-use super::{AdoptionAction, CAPABILITY_SLOTS};
 use crate::balance::{Action, Balancer, Context};
+use crate::peers::capabilities::CAPABILITY_SLOTS;
 
 impl Balancer {
     /// Opens the families that may adopt now, and closes the others.

@@ -21,21 +21,10 @@ use machine::sys::clock;
 use tokio::sync::mpsc;
 use transport::NodeId;
 
-use super::AdoptionMessage;
-use super::member::{Computing, Member};
-use crate::Event;
+use super::member::Member;
 use crate::balance::Context;
+use crate::event::{AdoptionMessage, Computing, Event, Sighting};
 use crate::programs::managed::PROCESSES_PER_USER_MAX;
-
-/// The state of a run after one of its processes has started to compute or has ended.
-#[derive(Debug, Default)]
-pub(crate) struct Sighting {
-    /// The runnable processes, ordered by their CPU time.
-    pub(super) computing: Vec<Computing>,
-    /// The programs of the processes that have ended since the last sighting.
-    pub(super) ended_programs: Vec<String>,
-    pub(super) has_run_ended: bool,
-}
 
 /// The handle of a watcher thread, which ends after this is dropped.
 #[derive(Debug)]

@@ -9,7 +9,7 @@ use protocol::view::ClosedReason;
 
 use super::flag::PersistentFlag;
 use super::owner_activity::OwnerActivityMonitor;
-use crate::balance::BalancingOptions;
+use crate::options::BalancingOptions;
 
 /// The conditions that can close this node to guest processes.
 #[derive(Debug)]

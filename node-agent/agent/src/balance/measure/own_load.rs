@@ -9,7 +9,8 @@ use protocol::peer::NodeLoadSample;
 
 use super::capacity::{self, Cpus};
 use super::pressure::MemoryPressureMeter;
-use crate::balance::{BalancingOptions, to_mib};
+use crate::balance::to_mib;
+use crate::options::BalancingOptions;
 
 /// The latest measurement of this node's load and capacity.
 #[derive(Debug)]

@@ -5,8 +5,8 @@ use policy::balance::{Cause, NodeLoad, placement};
 use policy::gossip::LoadEntry;
 use protocol::balance::{FamilyUsage, RebalanceRequest};
 
+use crate::access::check_not_homing;
 use crate::balance::{Balancer, Context};
-use crate::clients::access::check_not_homing;
 use crate::programs::managed::exec_lock;
 
 impl Balancer {

@@ -6,9 +6,9 @@ use machine::units::format_mib;
 use protocol::peer::TaskUsage;
 
 use super::{JobOrTask, JobRowBuilder, task_range, tasks};
+use crate::bounds::truncate_command;
 use crate::jobs::suspension;
 use crate::jobs::waiting::WaitingNotes;
-use crate::view;
 
 impl JobRowBuilder<'_> {
     pub(super) fn note(&self, subject: JobOrTask<'_>, usage: &[&TaskUsage], may_read: bool) -> String {
@@ -57,7 +57,7 @@ impl JobRowBuilder<'_> {
         let mut reported = reported.flat_map(|accounting| &accounting.immobile);
         let find_reported = || reported.find(|(id, _)| *id == job.id).map(|(_, reason)| reason);
         let reason = self.jobs.usage.unmovable_jobs.get(&job.id).or_else(find_reported)?;
-        Some(format!("not moved automatically: {}", view::truncate_command(reason)))
+        Some(format!("not moved automatically: {}", truncate_command(reason)))
     }
 
     /// Returns the note that explains why a job or task is waiting, or how it ended.

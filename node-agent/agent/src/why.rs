@@ -20,16 +20,17 @@ use transport::text::Text;
 use transport::{NodeId, ProcessId};
 use wardens::cooldown;
 
-use super::limits;
+use crate::access;
 use crate::balance::Explanation;
-use crate::clients::access;
 use crate::mover::limits::NodeLimits;
 use crate::mover::{INSPECTION_TIMEOUT, Refusal};
+use crate::moves::{MIGRATING_REASON, limits};
 use crate::peers::probe::{self, probe_node};
 use crate::peers::{self, Peers};
 use crate::programs::ProcessRegistry;
 use crate::run_report::remedy_for;
-use crate::supervisor::{WardenError, WardenSupervisor, fetch_status};
+use crate::supervisor::WardenSupervisor;
+use crate::warden_client::{WardenError, fetch_status};
 
 #[derive(Debug)]
 pub(crate) struct PlacementQuery {
@@ -248,7 +249,7 @@ async fn inspect(
                 FromWarden::Progress { .. } => {}
                 FromWarden::Offer(offer) => break Ok(offer),
                 FromWarden::Refused(reasons) => break Err(reasons),
-                FromWarden::Failed { reason, .. } if reason.contains(super::MIGRATING_REASON) => {
+                FromWarden::Failed { reason, .. } if reason.contains(MIGRATING_REASON) => {
                     break Err(vec!["it is migrating at this moment".into()]);
                 }
                 FromWarden::Failed { reason, .. } => return Err(WardenError::Exited(reason.into())),

@@ -9,7 +9,10 @@ use machine::exit::{ExitCode, Failure};
 use machine::procfs::{self, Process};
 use transport::NodeId;
 
-use super::permissions::{Action, CallerRole, HOMING_GROUP};
+use permissions::{Action, CallerRole, HOMING_GROUP};
+
+pub(crate) mod permissions;
+pub(crate) mod private;
 
 /// Credentials of the client on the local socket, as reported by the kernel, or those that another node has forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,9 +6,6 @@ use protocol::peer::{PeerRequest, Report, UsageReport};
 use protocol::view::{EventKind, Flow, LoggedEvent, MoveInProgress, Process, ProcessRef};
 use transport::text::{Text, truncate};
 
-use crate::log::REPORTED_EVENTS_MAX;
-use crate::view::VIEW_PROCESSES_MAX;
-
 /// Returns the request that sends a status report to a peer. Rows are dropped from the report until it fits in one
 /// message.
 pub(crate) fn bounded_report_request(report: Report) -> PeerRequest {
@@ -85,6 +82,20 @@ pub(crate) fn truncate_event(mut event: LoggedEvent) -> LoggedEvent {
     let (node, user) = (event.node.map(truncate_name), event.user.map(truncate_name));
     LoggedEvent { process, node, user, text: Text::from(event.text).into(), ..event }
 }
+
+/// Truncates a command line to `COMMAND_CHARS_MAX` characters, so that it fits in a table or a frame.
+pub(crate) fn truncate_command(command: &str) -> String {
+    command.chars().take(COMMAND_CHARS_MAX).collect()
+}
+
+/// Maximum number of processes in a status report, in the view that `ps` shows, and on one page of the dashboard's.
+pub const VIEW_PROCESSES_MAX: usize = 1500;
+
+/// Maximum number of its own events that an agent repeats in each report.
+pub(crate) const REPORTED_EVENTS_MAX: usize = 32;
+
+/// Maximum length of a command line in the cluster view that `ps` and the dashboard show, in characters.
+const COMMAND_CHARS_MAX: usize = 200;
 
 /// Maximum length of a name in a report. All node names and most user names are shorter.
 const REPORT_NAME_BYTES_MAX: usize = 64;

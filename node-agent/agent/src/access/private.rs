@@ -8,7 +8,7 @@ use machine::procfs::Process;
 use transport::NodeId;
 use transport::text::Text;
 
-use super::access::Caller;
+use super::Caller;
 use super::permissions::Action;
 
 /// The user to whom a process or job belongs.

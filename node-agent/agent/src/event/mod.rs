@@ -19,17 +19,19 @@ use transport::endpoint::Connection;
 use transport::text::Text;
 use transport::{Capabilities, NodeId};
 
-use crate::balance::BalancerMessage;
-use crate::balance::adopt::AdoptionMessage;
-use crate::clients::access::Caller;
-use crate::credentials::certificate::RenewalResult;
-use crate::forward::PendingResponses;
+use crate::access::Caller;
 use crate::mover;
-use crate::peers::DialError;
-use crate::peers::newcomers::IdentityCheckResult;
-use crate::run_report::EndedRun;
-use crate::run_report::guest_times::GuestTimes;
-use crate::supervisor::WardenError;
+use crate::warden_client::WardenError;
+
+mod balance;
+mod peers;
+mod renewal;
+mod reports;
+
+pub(crate) use balance::{Adoption, AdoptionMessage, BalancerMessage, Computing, Sighting};
+pub(crate) use peers::{DialError, IdentityCheckResult, PendingResponses, UnverifiedPeer};
+pub(crate) use renewal::{IssuedCertificate, RenewalError, RenewalResult};
+pub(crate) use reports::{EndedRun, GuestTimes, MetricsInput};
 
 /// An input to the agent's event loop.
 #[derive(Debug)]
@@ -100,7 +102,7 @@ pub(super) enum Event {
     /// The guests of a run that has ended have sent their CPU times, or have timed out.
     GuestTimesFetched { run: EndedRun, times: GuestTimes, reply: ReplySender },
     /// An HTTP client has asked for the metrics.
-    MetricsRequested { reply: oneshot::Sender<super::metrics::MetricsInput> },
+    MetricsRequested { reply: oneshot::Sender<MetricsInput> },
     /// A task runs at this home, although a restored queue does not list it as running.
     UnlistedTaskRuns { label: String, pid: u32 },
     /// A user's request has succeeded. `action` is a phrase that follows the user's name.

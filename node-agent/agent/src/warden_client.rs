@@ -37,7 +37,7 @@ impl WardenConnection {
 
 /// Connects to a warden and waits for its first reply. Returns `None` if there is no warden or it is exiting: the
 /// socket of an exiting warden still queues connections after its last `accept`.
-pub(super) async fn connect_if_alive(
+pub(crate) async fn connect_if_alive(
     socket: &Path,
     deadline: Instant,
 ) -> Result<Option<WardenConnection>, WardenError> {
@@ -153,7 +153,7 @@ pub(crate) enum WardenError {
     Spawn(#[source] io::Error),
     /// The warden was not started because the user's quota of UDP ports is used up.
     #[error(transparent)]
-    NoUdpPorts(#[from] super::NoUdpPorts),
+    NoUdpPorts(#[from] NoUdpPorts),
     #[error("cannot write to the run directory")]
     RunDirectory(#[source] io::Error),
     /// The warden exited prematurely, with this message.
@@ -184,3 +184,13 @@ impl WardenError {
 
 /// Timeout for a request to a warden. It is shorter than the interval at which the agent polls the status.
 const WARDEN_REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
+
+/// No warden can be started for a user, whose families already occupy as many UDP ports as one user may.
+#[derive(Debug, Error)]
+#[error(
+    "{user} has {family_count} families that use this node's UDP ports, and no more ports are free for that user"
+)]
+pub(crate) struct NoUdpPorts {
+    pub(crate) user: String,
+    pub(crate) family_count: u64,
+}

@@ -1,0 +1,75 @@
+#!/usr/bin/env python3
+"""Checks that the agent's modules follow the layers of the architecture page, and that no object has grown too large."""
+
+import re
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+AGENT = Path("node-agent/agent/src")
+WARDENS = Path("ipc-home/wardens/src")
+ARCHITECTURE = Path("docs/internals/architecture.md")
+
+# The most methods of one type that may take `&mut self`.
+MUTATING_METHODS_MAX = 55
+
+
+def sources(root: Path) -> Iterator[tuple[Path, str]]:
+    """Yields the product's files below root, without their tests and comments."""
+    for path in sorted(root.rglob("*.rs")):
+        if not {"target", "tests", "tests.rs", "fuzz.rs"} & set(path.parts):
+            text = path.read_text().split("#[cfg(test)]\nmod tests {")[0]
+            yield path, re.sub(r"(?m)^ *//.*", "", text)
+
+
+def read_layers() -> list[str]:
+    """Returns the modules in the table of layers, from the lowest."""
+    section = ARCHITECTURE.read_text().split("## The agent's layers\n")[1].split("\n## ")[0]
+    rows = [row.split("|")[2] for row in section.splitlines() if row.startswith("|")]
+    return [name for row in rows for name in re.findall(r"`(\w+)`", row)]
+
+
+def imports(path: Path, text: str) -> set[str]:
+    """Returns the first part of each path that starts at the crate's root."""
+    depth = len(path.relative_to(AGENT).parts) - (path.name == "mod.rs")
+    root = rf"(?<![:\w])(?:crate::|(?:super::){{{depth}}})"
+    names = set(re.findall(root + r"(\w+)", text))
+    for group in re.findall(root + r"\{([^;]*)\};", text):
+        while "{" in group:
+            group = re.sub(r"\{[^{}]*\}", "", group)
+        names.update(item.strip().split("::")[0] for item in group.split(",") if item.strip())
+    return names
+
+
+def check_layers() -> Iterator[str]:
+    layers = read_layers()
+    modules = {path.stem for path in AGENT.iterdir()} - {"lib", "tests"}
+    for name in sorted(modules ^ set(layers)):
+        yield f"{ARCHITECTURE}: the table of layers and {AGENT} differ in `{name}`"
+    for path, text in sources(AGENT):
+        module = Path(path.relative_to(AGENT).parts[0]).stem
+        if module in layers:
+            for name in sorted(imports(path, text) - set(layers[: layers.index(module) + 1])):
+                yield f"{path}: `{module}` imports `{name}`, which is not listed before it in {ARCHITECTURE}"
+
+
+def check_objects(root: Path) -> Iterator[str]:
+    counts: Counter[str] = Counter()
+    for _, text in sources(root):
+        for name, body in re.findall(r"(?ms)^impl(?:<[^\n]*?>)? (?:\w+::)*(\w+)(?:<[^\n]*>)? \{\n(.*?)^\}", text):
+            counts[name] += len(re.findall(r"\(\s*&(?:'\w+ )?mut self\b", body))
+    for name, count in counts.items():
+        if count > MUTATING_METHODS_MAX:
+            yield f"{root}: {count} methods can change all of `{name}`; move them to parts that own their state"
+
+
+def main() -> int:
+    faults = [*check_layers(), *check_objects(AGENT), *check_objects(WARDENS)]
+    for fault in faults:
+        print(fault, file=sys.stderr)
+    return 1 if faults else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
