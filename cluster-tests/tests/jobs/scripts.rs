@@ -21,10 +21,8 @@ pub(crate) fn scripts_run_with_their_directives(backend: Backend) {
                   echo $SLURM_JOB_ID $SLURM_ARRAY_TASK_ID $SLURM_ARRAY_TASK_COUNT $SLURM_CPUS_PER_TASK\necho e >&2\n";
     session.write("fit.sbatch", script);
     let submitted = session.homing("submit --wait --sbatch fit.sbatch");
-    assert!(
-        submitted.code == 0 && stderr(&submitted).contains("ignores #SBATCH --partition"),
-        "{submitted:?}"
-    );
+    assert_eq!(submitted.code, 0, "{submitted:?}");
+    assert!(session.homing_ok(&format!("show {}", submitted.text())).contains("partition   short"));
     let job = submitted.text();
     for (number, index) in (job.parse::<u64>().unwrap() + 1..).zip([1, 2, 5]) {
         let expected = format!("{number} {index} 3 1\ne\n");
@@ -43,6 +41,14 @@ pub(crate) fn scripts_run_with_their_directives(backend: Backend) {
         session.homing(&format!("submit --wait --time 100ms sleep {}", LONG_SLEEP.as_secs())).code,
         124
     );
+    session.write(
+        "all.sh",
+        "#!/bin/sh\n#SBATCH --exclusive -o all.out\necho $HOMING_CPUS $SLURM_CPUS_ON_NODE\n",
+    );
+    assert_eq!(session.homing("submit --wait --sbatch all.sh").code, 0);
+    let of_submit = session.read_file("all.out");
+    assert_eq!(session.homing("slurm sbatch --wait all.sh").code, 0);
+    assert_eq!(session.read_file("all.out"), of_submit);
     session.write("bad.sh", "#!/bin/sh\n#HOMING --cpus two\n");
     assert!(session.homing_fails(2, "submit bad.sh").contains("line 2"));
 }

@@ -14,7 +14,7 @@ use super::args::CommonArgs;
 use super::process_name::ProcessName;
 use super::progress::{self, DrainProgress, Progress};
 use super::remote::connect_to_home;
-use super::values::MemorySize;
+use super::values::{self, MemorySize};
 use super::{
     fetch_view, move_json, print_report, print_status, print_versioned, request_ack, request_agent,
     request_and_print, show,
@@ -149,7 +149,7 @@ pub(super) async fn print_best_node(
     memory: Option<MemorySize>,
     json: bool,
 ) -> Result<(), Failure> {
-    let memory_bytes = memory.map(|memory| memory.bytes_with_warning(common));
+    let memory_bytes = memory.map(|memory| values::bytes_with_warning(common, memory));
     let response = request_agent(common, &Request::BestNodes { memory_bytes }).await?;
     let Response::BestNodes { nodes } = response else { return Err(unexpected_reply(&response)) };
     let Some(node) = nodes.first() else {

@@ -7,6 +7,7 @@ use std::os::unix::ffi::OsStringExt;
 use clap::{CommandFactory, FromArgMatches};
 use cluster::queue::{self, TaskArray, TaskId};
 use fuzzing::{Decoder, Outcome, choice, choice_input, target};
+use job_options::slurm::clock;
 use machine::address::HostPort;
 use ports::names::PortName;
 use ports::users::TrustRule;
@@ -14,7 +15,7 @@ use ports::users::TrustRule;
 use crate::args::{CliArgs, Verb};
 use crate::process_name::ProcessName;
 use crate::run::cores;
-use crate::values::{self, MemorySize, PointInTime, TimeLimit};
+use crate::values::{self, MemorySize, PointInTime};
 use crate::warden_args::WardenSubcommand;
 
 #[test]
@@ -69,14 +70,11 @@ fn values_survive_fuzzing() {
         Box::new(move |input| Outcome::from_result(&parse(&String::from_utf8_lossy(input)).map_err(drop)))
     }
     let parsers = [
-        ("1-01:30:00", of(str::parse::<TimeLimit>)),
+        ("1-01:30:00", of(job_options::values::parse_limit)),
         ("1h 30.5m", of(values::parse_duration)),
         ("1.5 GiB", of(str::parse::<MemorySize>)),
         ("2026-03-01T14:00+09:00", of(str::parse::<PointInTime>)),
-        (
-            "2027-03-01T18:00",
-            of(|text| slurm::clock::parse(text, 1 << 40, true).map(slurm::clock::format).ok_or(())),
-        ),
+        ("2027-03-01T18:00", of(|text| clock::parse(text, 1 << 40, true).map(clock::format).ok_or(()))),
         ("9,0-4:2,8%2", of(|text| text.parse::<TaskArray>().map(|array| (array.to_string(), array.nth(2))))),
         ("71_3", of(str::parse::<TaskId>)),
         ("gpu=[0, GPU-a1]", of(values::parse_resource_offer)),

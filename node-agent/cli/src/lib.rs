@@ -259,7 +259,7 @@ fn run_agent(common: &CommonArgs) -> Result<(), Failure> {
         lease_s: args.lease,
         withheld_resources: WithheldResources {
             hidden_cpu_flags: args.without_cpu,
-            memory_limit_bytes: args.guest_memory.map(|memory| memory.bytes_with_warning(common)),
+            memory_limit_bytes: args.guest_memory.map(|memory| values::bytes_with_warning(common, memory)),
         },
         balancing: agent::BalancingOptions {
             enabled: !args.balancing.no_balance,

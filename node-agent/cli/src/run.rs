@@ -54,10 +54,7 @@ fn has_posix_lock(pid: u32, fd: i32) -> bool {
 }
 
 /// Returns the variables that `--no-file-cache` and `--no-recovery` set.
-pub(crate) fn switch_variables(
-    no_file_cache: bool,
-    no_recovery: bool,
-) -> impl Iterator<Item = (&'static str, String)> {
+fn switch_variables(no_file_cache: bool, no_recovery: bool) -> impl Iterator<Item = (&'static str, String)> {
     let switches =
         [(no_file_cache, file_cache::MODE_VARIABLE), (no_recovery, machine::config::RECOVERY_VARIABLE)];
     switches

@@ -5,13 +5,13 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 
 use fuzzing::{Outcome, target};
+use job_options::Draft;
 use jobs::file_pattern::{self, PatternValues};
 use machine::exit::Failure;
 use protocol::api::details::{ClusterCapacity, DetailedState, NodeDetails, RequestDetails, TaskDetails};
 
-use crate::batch::{self, BatchOptions, Directives};
-use crate::getopt::Arguments;
-use crate::{accounts, refusal, sacct, sbatch, scancel, scontrol, sinfo, squeue, srun, values};
+use crate::batch::{self, Directives, Request};
+use crate::{accounts, refusal, sacct, scancel, scontrol, sinfo, squeue, srun};
 
 #[test]
 fn command_lines_survive_fuzzing() {
@@ -61,11 +61,10 @@ fn script_headers_survive_fuzzing() {
         .map(|options| format!("#SBATCH {options}\n").repeat(2500));
     let target = target!("headers").for_user_input().valid_inputs(|| vec![("script", script.into())]);
     target.extreme_inputs(extreme).dictionary(WORDS).run(|input| {
-        let (directives, mut lenient) = (Directives::find(input, "#SBATCH"), BatchOptions::default());
-        let accepted = directives.lines.iter().filter(|line| lenient.set_leniently(line).is_ok()).count();
-        let mut request = sbatch::Request::default();
-        let applied = request.apply_directives(&directives).map(|()| expand_job(&request.options));
-        let others = (accepted, batch::script::interpreter(input).len(), directives.warnings().count());
+        let directives = Directives::find(input, "#SBATCH");
+        let skimmed = expand_job(&batch::skim(&directives.lines));
+        let applied = Request::read(input).map(|request| expand_job(&request.job));
+        let others = (skimmed, batch::script::interpreter(input).len(), directives.warnings().count());
         Outcome::from_result(&applied.map(|size| (size, others)).map_err(|failure| failure.code))
     });
 }
@@ -89,9 +88,9 @@ fn interpret(command: &str, args: Vec<OsString>) -> Result<usize, Failure> {
         }
         "scontrol" => format!("{:?}", scontrol::Command::parse(args)?).len(),
         "sbatch" => {
-            let mut request = sbatch::Request::default();
-            request.apply(&Arguments::new(batch::OPTIONS, args).split()?.0)?;
-            expand_job(&request.options)
+            let mut request = Request::default();
+            request.apply(&Request::arguments(args).split()?.0)?;
+            expand_job(&request.job)
         }
         "srun" => srun::options::Step::parse(args, 4).map(|_| 0)?,
         "sacctmgr" => accounts::run_sacctmgr(&args).map(|()| 0)?,
@@ -101,16 +100,13 @@ fn interpret(command: &str, args: Vec<OsString>) -> Result<usize, Failure> {
 }
 
 /// Computes a job's sizes, variables and file names.
-fn expand_job(options: &BatchOptions) -> usize {
-    let values =
-        PatternValues { name: options.job.name.as_deref().unwrap_or_default(), ..Default::default() };
-    let patterns =
-        [&options.input, &options.output, &options.error].into_iter().flatten().map(String::as_bytes);
-    let names =
-        patterns.map(|name| values.expand(name).len() + usize::from(file_pattern::differs_by_task(name)));
-    let has_memory = options.memory_bytes(options.cpus()).is_some();
-    let has_limit = options.time_limit.map(values::limit_ms).is_some();
-    names.sum::<usize>() + options.exported_variables().count() + usize::from(has_memory && has_limit)
+fn expand_job(job: &Draft) -> usize {
+    let values = PatternValues { name: job.spec.any_name().unwrap_or_default(), ..Default::default() };
+    let patterns = [&job.spec.setting.stdin, &job.spec.setting.stdout, &job.spec.setting.stderr];
+    let size = |name: &Vec<u8>| values.expand(name).len() + usize::from(file_pattern::differs_by_task(name));
+    let variables = job.defined_variables().map_or(0, |variables| variables.len());
+    let has_size = job.memory_bytes().is_some() && !job.resources().is_empty();
+    patterns.into_iter().flatten().map(size).sum::<usize>() + variables + usize::from(has_size)
 }
 
 fn tasks() -> [TaskDetails; 2] {

@@ -6,11 +6,9 @@
 
 mod accounts;
 pub mod batch;
-pub mod clock;
 mod columns;
 #[cfg(test)]
 mod fuzz;
-mod getopt;
 mod output;
 mod sacct;
 mod sbatch;
@@ -21,13 +19,12 @@ mod sinfo;
 mod squeue;
 mod srun;
 mod task_text;
-pub mod values;
 
 use std::ffi::OsString;
 use std::io::Write;
 use std::path::Path;
 
-pub use getopt::OptionError;
+use job_options::slurm::{clock, getopt, values};
 use machine::exit::{ExitCode, Failure};
 use nix::sys::signal::{SigSet, Signal};
 use output::print;
@@ -92,12 +89,6 @@ fn outlast_own_job() {
 /// Returns a failure that is only a message.
 fn refusal(message: impl Into<String>) -> Failure {
     Failure { code: ExitCode::Refused, what: message.into(), why: Vec::new(), next: None }
-}
-
-impl From<OptionError> for Failure {
-    fn from(error: OptionError) -> Failure {
-        Failure { code: ExitCode::Usage, ..refusal(error.to_string()) }
-    }
 }
 
 /// The release of Slurm whose interface the commands have.

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use itertools::Itertools;
+use job_options::Draft;
 use machine::exit::{ExitCode, Failure, OrFail};
 use machine::user_files::open_input;
 use protocol::api::details::{DetailedState, DetailsPages, DetailsQuery};
@@ -11,19 +11,10 @@ use protocol::api::job_client::JobClient;
 use protocol::api::jobs::NewJob;
 use rustix::fs::OFlags;
 
-use crate::batch::{BatchOptions, DirectiveError, Directives, OPTIONS, job, script};
-use crate::getopt::{Arguments, Given};
+use crate::batch::{Directives, Request, job, script};
+use crate::getopt::Given;
 use crate::task_text::{PIPED, WRAPPED};
 use crate::{print, print_message, refusal};
-
-/// The options from all sources.
-#[derive(Default)]
-pub(crate) struct Request {
-    pub(crate) options: BatchOptions,
-    is_parsable: bool,
-    is_quiet: bool,
-    waits: bool,
-}
 
 /// The script, and the command line by which it is known.
 struct Script {
@@ -32,15 +23,11 @@ struct Script {
 }
 
 pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<u8, Failure> {
-    let mut arguments = Arguments::new(OPTIONS, args);
+    let mut arguments = Request::arguments(args);
     let flags = std::iter::from_fn(|| arguments.next_option()).collect::<Result<Vec<_>, _>>()?;
     let wrapped = flags.iter().rfind(|given| given.name == "wrap").map(Given::text).transpose()?;
     let script = Script::read(wrapped, arguments.into_rest())?;
-    let mut directives = Directives::find(&script.text, "#SBATCH");
-    let indented = directives.remove_indented();
-    let mut request = Request::default();
-    request.apply_directives(&directives)?;
-    request.apply(&options_from_environment().collect::<Vec<_>>())?;
+    let mut request = Request::read(&script.text)?;
     request.apply(&flags)?;
 
     let mut agent = JobClient::connect(socket).await?;
@@ -48,13 +35,8 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<u8, Failur
     let foreign = foreign.map(|first| {
         format!("line {} is ignored, because only `homing submit` reads #HOMING lines", first.line)
     });
-    let warnings: Vec<String> = directives
-        .warnings()
-        .chain(indented)
-        .chain(foreign)
-        .chain(request.options.model_warnings())
-        .collect();
-    let new_job = build_job(&mut agent, request.options, script).await?;
+    let warnings: Vec<String> = request.warnings().into_iter().chain(foreign).collect();
+    let new_job = build_job(&mut agent, request.job, script).await?;
     let (job, warning) = job::submit(&mut agent, new_job, "Batch job submission failed").await?;
     if !request.is_quiet {
         print(&if request.is_parsable {
@@ -89,58 +71,6 @@ async fn wait_for_status(agent: &mut JobClient, job: u64) -> Result<u8, Failure>
         status = exited.filter_map(|task| task.code).fold(status, u8::max);
     }
     Ok(status)
-}
-
-impl Request {
-    pub(crate) fn apply_directives(&mut self, directives: &Directives) -> Result<(), Failure> {
-        let mut all = Vec::new();
-        for directive in &directives.lines {
-            let usage =
-                |error: DirectiveError| Failure { code: ExitCode::Usage, ..refusal(error.to_string()) };
-            let in_line =
-                |failure: Failure| Failure { what: directive.error(&failure.what).to_string(), ..failure };
-            let options = Arguments::new(OPTIONS, directive.words().map_err(usage)?).only_options();
-            for given in options.map_err(|error| in_line(error.into()))? {
-                if given.name == "wrap" {
-                    return Err(in_line(given.invalid("it belongs on the command line").into()));
-                }
-                self.options.count_header_option(directive).map_err(usage)?;
-                self.set(&given).map_err(in_line)?;
-                all.push(given);
-            }
-        }
-        check_one_kind_of_memory(&all)
-    }
-
-    /// Applies the options of one source, which override those of earlier ones.
-    pub(crate) fn apply(&mut self, options: &[Given]) -> Result<(), Failure> {
-        options.iter().try_for_each(|given| self.set(given))?;
-        check_one_kind_of_memory(options)
-    }
-
-    fn set(&mut self, given: &Given) -> Result<(), Failure> {
-        self.is_parsable |= given.name == "parsable";
-        self.is_quiet |= given.name == "quiet";
-        self.waits |= given.name == "wait";
-        self.options.set(given).map(drop).map_err(|error| match given.name {
-            // For these, Slurm exits with 1 instead of the status of a bad option.
-            "array" | "cpus-per-task" | "ntasks" => refusal(error.to_string()),
-            _ => error.into(),
-        })
-    }
-}
-
-fn check_one_kind_of_memory(options: &[Given]) -> Result<(), Failure> {
-    let names = options.iter().map(|given| given.name);
-    match names.filter(|name| matches!(*name, "mem" | "mem-per-cpu" | "mem-per-gpu")).all_equal() {
-        true => Ok(()),
-        false => Err(refusal("--mem, --mem-per-cpu, and --mem-per-gpu are mutually exclusive")),
-    }
-}
-
-/// Returns the options that variables give. They override the script, and the command line overrides them.
-fn options_from_environment() -> impl Iterator<Item = Given> {
-    OPTION_VARIABLES.into_iter().filter_map(|(variable, name)| Given::from_environment(variable, name))
 }
 
 impl Script {
@@ -183,35 +113,13 @@ impl Script {
     }
 }
 
-async fn build_job(
-    agent: &mut JobClient,
-    mut options: BatchOptions,
-    script: Script,
-) -> Result<NewJob, Failure> {
+async fn build_job(agent: &mut JobClient, mut job: Draft, script: Script) -> Result<NewJob, Failure> {
     let file_name = script.command.first().and_then(|path| Path::new(path).file_name()).unwrap_or_default();
-    options.job.name.get_or_insert_with(|| file_name.to_string_lossy().into_owned());
-    let default_output = if options.array.is_some() { "slurm-%A_%a.out" } else { "slurm-%j.out" };
-    let stdout = options.output.get_or_insert_with(|| default_output.to_owned());
-    options.error.get_or_insert_with(|| stdout.clone());
-    options.job.script = Some(script::without_file(script.text));
-    job::describe(agent, options, script.command).await
+    let spec = &mut job.spec;
+    spec.options.name.get_or_insert_with(|| file_name.to_string_lossy().into_owned());
+    let default_output = if spec.array.is_some() { "slurm-%A_%a.out" } else { "slurm-%j.out" };
+    let stdout = spec.setting.stdout.get_or_insert_with(|| default_output.into());
+    spec.setting.stderr.get_or_insert_with(|| stdout.clone());
+    spec.options.script = Some(script::without_file(script.text));
+    job::describe(agent, job, script.command).await
 }
-
-const OPTION_VARIABLES: [(&str, &str); 16] = [
-    ("SBATCH_ACCOUNT", "account"),
-    ("SBATCH_ARRAY_INX", "array"),
-    ("SBATCH_CONSTRAINT", "constraint"),
-    ("SBATCH_ERROR", "error"),
-    ("SBATCH_EXPORT", "export"),
-    ("SBATCH_GPUS", "gpus"),
-    ("SBATCH_GRES", "gres"),
-    ("SBATCH_JOB_NAME", "job-name"),
-    ("SBATCH_MEM_PER_CPU", "mem-per-cpu"),
-    ("SBATCH_MEM_PER_NODE", "mem"),
-    ("SBATCH_OPEN_MODE", "open-mode"),
-    ("SBATCH_OUTPUT", "output"),
-    ("SBATCH_PARTITION", "partition"),
-    ("SBATCH_QOS", "qos"),
-    ("SBATCH_SIGNAL", "signal"),
-    ("SBATCH_TIMELIMIT", "time"),
-];

@@ -1,5 +1,7 @@
 //! Describes the selected row in full, the most useful facts first.
 
+use itertools::Itertools;
+use job_options::{OPTIONS, Units};
 use protocol::api::jobs::JobRow;
 use protocol::view::{EventKind, LoggedEvent, Process, RunOutlook};
 
@@ -162,17 +164,8 @@ impl Sheet<'_> {
         }
         self.describe_processes_of(job);
         self.describe_run(data.run_of_job(job));
-        let memory = if job.memory_bytes > 0 {
-            format!(", {}", format_bytes(job.memory_bytes))
-        } else {
-            String::new()
-        };
-        let gpus = if job.gpus > 0 { format!(", {}", counted(job.gpus, "GPU")) } else { String::new() };
-        let limit = job.time_limit_ms.map(|ms| format!(", at most {}", format_age(ms))).unwrap_or_default();
-        self.field(
-            "asks",
-            &format!("{}{gpus}{memory}{limit}, priority {}", counted(job.cpus, "core"), job.priority),
-        );
+        let units = Units { bytes: format_bytes, ms: format_age };
+        self.field("asks", &OPTIONS.iter().filter_map(|option| option.summary?(job, units)).join(", "));
         self.field("command", &job.command);
         self.field("queued", &format!("at {} by {}", data.time(job.submitted_unix_ms), job.user));
         if !may_read_log {

@@ -1,81 +1,20 @@
 //! Job files in TOML, whose keys are the flags of `homing submit`. Every error includes a line and column.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::fmt;
 use std::path::Path;
-use std::time::Duration;
 
-use cluster::queue::{self, PRIORITY_MAX, RETRIES_MAX, Restart, SpecError, TaskArray};
-use machine::config;
+use cluster::queue::{Home, ProgramSpec};
+use itertools::Itertools;
+use job_options::{Draft, OPTIONS, Setting};
 use machine::exit::{ExitCode, Failure};
 use rustix::fs::{Access, access};
-use serde::{Deserialize, Deserializer};
-use toml::Spanned;
 use toml::de::DeTable;
 
-use super::options::{self, Recipients};
+use super::outputs::is_shared_device;
 use crate::text_file::{self, Position};
-use crate::values::{self, MemorySize, ValueError};
 
-mod merge;
 mod spelling;
-
-pub(super) use merge::merge_job_file;
-
-/// The contents of a job file. [`spelling`] lists the other ways to write its keys and values.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "kebab-case")]
-pub(super) struct JobFile {
-    pub(super) command: CommandLine,
-    pub(super) name: Option<JobName>,
-    pub(super) array: Option<FromStrValue<TaskArray>>,
-    pub(super) priority: Option<BoundedU32<{ PRIORITY_MAX as u32 }>>,
-    #[serde(default)]
-    pub(super) after: Vec<JobRef>,
-    #[serde(default)]
-    pub(super) after_any: Vec<JobRef>,
-    pub(super) cpus: Option<u32>,
-    pub(super) mem: Option<FromStrValue<MemorySize>>,
-    pub(super) mem_limit: Option<FromStrValue<MemorySize>>,
-    pub(super) gpus: Option<u32>,
-    #[serde(default)]
-    pub(super) resource: Vec<ResourceRequest>,
-    pub(super) home: Option<NodeName>,
-    #[serde(default)]
-    pub(super) node: Vec<NodeName>,
-    #[serde(default)]
-    pub(super) not_node: Vec<Spanned<NodeName>>,
-    pub(super) time_limit: Option<TimeLimit>,
-    pub(super) retries: Option<BoundedU32<RETRIES_MAX>>,
-    pub(super) restart: Option<FromStrValue<Restart>>,
-    pub(super) workdir: Option<NulFreeString>,
-    pub(super) stdin: Option<NulFreeString>,
-    pub(super) stdout: Option<Spanned<NulFreeString>>,
-    pub(super) stderr: Option<Spanned<NulFreeString>>,
-    #[serde(default)]
-    pub(super) env: BTreeMap<VariableName, NulFreeString>,
-    #[serde(default)]
-    pub(super) env_all: bool,
-    #[serde(default)]
-    pub(super) no_file_cache: bool,
-    #[serde(default)]
-    pub(super) no_recovery: bool,
-    time: Option<TimeWithUnit>,
-    job_name: Option<String>,
-    #[serde(default)]
-    hold: bool,
-    begin: Option<Begin>,
-    signal: Option<EarlySignal>,
-    signal_to: Option<Recipients>,
-    #[serde(default)]
-    append: bool,
-    #[serde(default)]
-    preemptible: bool,
-    #[serde(default)]
-    label: Vec<String>,
-    on_end: Option<NulFreeString>,
-}
 
 /// An error in a job file, with its position.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -87,44 +26,75 @@ pub(super) struct JobFileError {
 }
 
 /// Reads and validates a job file.
-pub(super) fn read(path: &Path) -> Result<JobFile, Failure> {
+pub(super) fn read(path: &Path) -> Result<Draft, Failure> {
     let text = text_file::parse_file(path, JOB_FILE_BYTES_MAX, |text| text.to_str().map(str::to_owned))?;
     parse(&text).map_err(|why| text_file::invalid_file(path, &why))
 }
 
 /// Parses and validates the text of a job file.
-pub(super) fn parse(text: &str) -> Result<JobFile, JobFileError> {
-    let locate = |error: toml::de::Error| {
-        error_at_offset(text, error.span().map_or(0, |span| span.start), error.message())
-    };
-    let table = DeTable::parse(text).map_err(|error| name_pasted_character(text, locate(error)))?;
-    let table = Spanned::new(table.span(), spelling::normalize(text, table.into_inner())?);
-    let file = JobFile::deserialize(toml::de::Deserializer::from(table)).map_err(locate)?;
-    for output in [&file.stdout, &file.stderr].into_iter().flatten() {
-        let path = &output.get_ref().0;
-        if file.array.is_some()
-            && !file.append
-            && !path.contains("%a")
-            && !super::outputs::is_shared_device(path.as_ref())
-        {
-            let message =
-                "the tasks of an array would overwrite each other's output: put %a in the file name";
-            return Err(error_at_offset(text, output.span().start, message));
+fn parse(text: &str) -> Result<Draft, JobFileError> {
+    let table = DeTable::parse(text).map_err(|error| {
+        name_pasted_character(
+            text,
+            error_at_offset(text, error.span().map_or(0, |span| span.start), error.message()),
+        )
+    })?;
+    let (mut command, mut settings, mut names) = (None, Vec::new(), BTreeSet::new());
+    // In the order of the file, so that a duplicate is reported where it is repeated.
+    for (key, value) in table.into_inner().into_iter().sorted_by_key(|(key, _)| key.span().start) {
+        let name = key.get_ref().to_ascii_lowercase().replace('_', "-");
+        let flags = OPTIONS.iter().filter(|option| option.is_flag());
+        let found = flags.clone().find_position(|option| option.name == name);
+        if found.is_none() && name != "command" {
+            let keys = flags.map(|option| option.name).join("`, `");
+            let message = format!("unknown field `{name}`, expected one of `command`, `{keys}`");
+            return Err(error_at_offset(text, key.span().start, message));
+        }
+        if !names.insert(found.map(|(_, option)| option.canonical_name())) {
+            return Err(error_at_offset(text, key.span().start, format!("`{name}` is set twice")));
+        }
+        let Some((row, option)) = found else {
+            command = Some(spelling::command(text, &value)?);
+            continue;
+        };
+        for (at, item) in spelling::values(text, option.form, &value)? {
+            let setting =
+                option.parse_in_file(&item).map_err(|error| error_at_offset(text, value.span().start, error));
+            settings.push((row, at, setting?));
         }
     }
-    let allowed: BTreeSet<&String> = file.node.iter().map(|name| &name.0).collect();
-    for node in &file.not_node {
-        let name = &node.get_ref().0;
-        if allowed.contains(name) {
-            let message = format!("node {name} is listed in both `node` and `not-node`");
-            return Err(error_at_offset(text, node.span().start, &message));
-        }
-        if file.home.as_ref().is_some_and(|home| home.0 == *name) {
-            let message = format!("the job's home, {name}, must not be listed in `not-node`");
-            return Err(error_at_offset(text, node.span().start, &message));
-        }
+    let command = command.ok_or_else(|| error_at_offset(text, 0, "missing field `command`"))?;
+    // In the order of the table, as on a command line.
+    settings.sort_by_key(|(row, ..)| *row);
+    let (offsets, settings): (Vec<_>, Vec<_>) =
+        settings.into_iter().map(|(_, at, setting)| (at, setting)).unzip();
+    let mut job = Draft::default().with(&settings);
+    job.spec.program = ProgramSpec::Command(command.into_iter().map(String::into_bytes).collect());
+    let nodes = job.nodes.iter().map(String::as_str).collect();
+    for (at, setting) in offsets.into_iter().zip(&settings) {
+        contradiction(&job, &nodes, setting)
+            .map_or(Ok(()), |message| Err(error_at_offset(text, at, message)))?;
     }
-    Ok(file)
+    Ok(job)
+}
+
+/// Returns how a setting contradicts the rest of its file. The queue would refuse the job too, but without a position.
+fn contradiction(job: &Draft, nodes: &BTreeSet<&str>, setting: &Setting) -> Option<String> {
+    let value = setting.value.to_str()?;
+    let shares_file =
+        || !job.spec.options.appends_output && !value.contains("%a") && !is_shared_device(value.as_ref());
+    match setting.option.name {
+        "stdout" | "stderr" if job.spec.array.is_some() && shares_file() => {
+            Some("the tasks of an array would overwrite each other's output: put %a in the file name".into())
+        }
+        "not-node" if nodes.contains(value) => {
+            Some(format!("node {value} is listed in both `node` and `not-node`"))
+        }
+        "not-node" if job.spec.home == Home::Node(value.into()) => {
+            Some(format!("the job's home, {value}, must not be listed in `not-node`"))
+        }
+        _ => None,
+    }
 }
 
 /// Returns whether a command consists only of the name of a job file.
@@ -150,9 +120,9 @@ pub(super) fn is_job_file(command: &[OsString]) -> Result<bool, Failure> {
 }
 
 /// Creates an error with the line and column of byte offset `at` in the job file `text`.
-fn error_at_offset(text: &str, at: usize, message: &str) -> JobFileError {
+fn error_at_offset(text: &str, at: usize, message: impl ToString) -> JobFileError {
     let Position { line, column } = Position::of_offset(text.as_bytes(), at);
-    JobFileError { line, column, message: message.lines().collect::<Vec<_>>().join(" ") }
+    JobFileError { line, column, message: message.to_string().lines().join(" ") }
 }
 
 /// Adds the likely cause to a syntax error in a line that was copied from a web page or a document, since an editor
@@ -172,89 +142,15 @@ fn name_pasted_character(text: &str, mut error: JobFileError) -> JobFileError {
     error
 }
 
-/// A program with its arguments, or a line for the shell.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(untagged, expecting = "`command` must be an array of strings, or one string for the shell")]
-pub(super) enum CommandLine {
-    Words(Vec<String>),
-    Line(String),
-}
-
-/// Declares a newtype that is validated during deserialization, so that errors carry their position in the file.
-macro_rules! checked {
-    ($name:ident, $inner:ty, $raw:ty, $check:expr) => {
-        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub(super) struct $name(pub(super) $inner);
-
-        impl<'de> Deserialize<'de> for $name {
-            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                let raw = <$raw>::deserialize(deserializer)?;
-                let check: fn($raw) -> Result<$inner, _> = $check;
-                check(raw).map(Self).map_err(serde::de::Error::custom)
-            }
-        }
-    };
-}
-
-checked!(JobName, String, String, |text| queue::check_name(&values::normalize_job_name(&text))
-    .map(|()| text));
-checked!(TimeLimit, Duration, String, |text| values::parse_duration(&text));
-checked!(TimeWithUnit, Duration, String, |text| super::args::parse_duration_with_unit(&text));
-checked!(Begin, u64, String, |text| options::parse_begin(&text));
-checked!(EarlySignal, (i32, Duration), String, |text| options::parse_early_signal(&text));
-checked!(NodeName, String, String, |text| config::parse_node_name(&text));
-checked!(ResourceRequest, (String, u32), String, |text| values::parse_resource_request(&text));
-checked!(NulFreeString, String, String, reject_nul);
-checked!(VariableName, String, String, |text| {
-    let bad = text.is_empty() || text.contains(['=', '\0']);
-    if bad { Err(SpecError::InvalidEnvName(text)) } else { Ok(text) }
-});
-checked!(JobRef, String, NumberOrName, |text| match text {
-    NumberOrName::Number(number) => Ok(number.to_string()),
-    NumberOrName::Name(name) => values::parse_job(&name),
-});
-
-/// A reference to a job, by number or by name.
-#[derive(Deserialize)]
-#[serde(untagged, expecting = "a job must be given as a number or a name")]
-enum NumberOrName {
-    Number(u64),
-    Name(String),
-}
-
-fn reject_nul(text: String) -> Result<String, ValueError> {
-    if text.contains('\0') { Err(ValueError::NulByte) } else { Ok(text) }
-}
-
-/// A value in a job file that is written as a string and parsed with `FromStr`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct FromStrValue<T>(pub(super) T);
-
-impl<'de, T: std::str::FromStr<Err: fmt::Display>> Deserialize<'de> for FromStrValue<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map(FromStrValue).map_err(serde::de::Error::custom)
-    }
-}
-
-/// A number in a job file that is rejected if it exceeds `MAX`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct BoundedU32<const MAX: u32>(pub(super) u32);
-
-impl<'de, const MAX: u32> Deserialize<'de> for BoundedU32<MAX> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let number = u32::deserialize(deserializer)?;
-        if number > MAX {
-            return Err(serde::de::Error::custom(format!("the value must be at most {MAX}, not {number}")));
-        }
-        Ok(BoundedU32(number))
-    }
-}
-
 const JOB_FILE_BYTES_MAX: u64 = 256 << 10;
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    pub(super) fn command(words: &[&str]) -> ProgramSpec {
+        ProgramSpec::Command(words.iter().map(|word| word.as_bytes().to_vec()).collect())
+    }
 
     #[test]
     fn a_job_file_has_the_flags_of_submit() {
@@ -265,11 +161,12 @@ mod tests {
              stdout = \"out.%a\"\n[env]\nMODE = \"fast\"\n",
         )
         .unwrap();
-        assert_eq!(file.command, CommandLine::Words(vec!["./render".into(), "--fast".into()]));
-        assert_eq!(file.after, [JobRef("71".into()), JobRef("prepare".into())]);
-        assert_eq!((file.cpus, file.mem.map(|mem| mem.0)), (Some(2), "2G".parse().ok()));
-        assert_eq!(file.env.len(), 1);
-        assert_eq!(parse("command = \"a | b\"").unwrap().command, CommandLine::Line("a | b".into()));
+        let job = file.into_job(Path::new("/"), std::iter::empty()).unwrap();
+        assert_eq!(job.spec.program, command(&["./render", "--fast"]));
+        assert_eq!(job.after, ["71", "prepare"]);
+        assert_eq!((job.spec.cpus, job.spec.memory_bytes), (2, 2 << 30));
+        assert_eq!(job.spec.setting.env.len(), 1);
+        assert_eq!(parse("command = \"a | b\"").unwrap().spec.program, command(&["/bin/sh", "-c", "a | b"]));
     }
 
     #[test]
@@ -297,6 +194,13 @@ mod tests {
             ("command = \"a\"\narray = 10", 2, 9, "count or an index"),
             ("command = \"a\"\nstdout = 2", 2, 10, "string"),
             ("command = \"a\"\nstdout = \"~no-such-user/a\"", 2, 10, "home directory"),
+            ("command = \"a\"\nhold = 1", 2, 8, "true or false"),
+            ("command = \"a\"\nenv = { 'A=' = 1 }", 2, 9, "A="),
+            ("command = \"a\"\nstdin = \"\\u0000\"", 2, 9, "NUL"),
+            ("command = \"a\"\naccount = 'a'", 2, 1, "unknown field"),
+            ("command = \"a\"\nstdout = 'o'\narray = '0-1'", 2, 10, "%a"),
+            ("command = \"a\"\nnot-node = ['a', 'b']\nnode = 'b'", 2, 18, "both"),
+            ("command = \"a\"\nnot-node = 'a'\nhome = 'a'", 2, 12, "home"),
         ] {
             let error = parse(text).unwrap_err();
             assert_eq!((error.line, error.column), (line, column), "{text}: {error}");

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use cluster::queue::JobChange;
+use job_options::Draft;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::Client;
 use protocol::api::job_client::JobClient;
@@ -30,7 +30,8 @@ mod file;
 pub mod filter;
 mod logs;
 mod new_job;
-pub mod options;
+#[cfg(test)]
+mod option_tests;
 mod outputs;
 mod preflight;
 pub mod queue;
@@ -170,11 +171,9 @@ pub(super) async fn requeue_jobs(common: &CommonArgs, args: JobListArgs) -> Resu
 }
 
 pub(super) async fn update_jobs(common: &CommonArgs, args: UpdateArgs) -> Result<(), Failure> {
-    let time_limit = args.time_limit.map(|limit| JobChange::TimeLimit(limit.0));
-    let memory = args.mem.map(|size| JobChange::Memory(size.bytes_with_warning(common)));
-    let (priority, begin) = (args.priority.map(JobChange::Priority), args.begin.map(JobChange::Begin));
-    let changes = [time_limit, priority, begin, args.cpus.map(JobChange::Cpus), memory];
-    let request = |job| JobRequest::Update { job, changes: changes.into_iter().flatten().collect() };
+    let Draft { changes, warnings, .. } = Draft::default().with(&args.changes.0);
+    warnings.values().flatten().for_each(|warning| print_status(common, warning));
+    let request = |job| JobRequest::Update { job, changes: changes.clone() };
     apply_to_jobs(common, args.jobs, VerbReversibility::Reversible, request).await
 }
 

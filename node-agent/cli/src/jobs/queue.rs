@@ -5,10 +5,10 @@ use std::time::Duration;
 use clap::builder::BoolishValueParser;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use cluster::queue::{CapKind, QueueOrder, SettingChange, SpecError, UNLIMITED, check_label};
+use job_options::values::{Limit, parse_limit, to_ms};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::{JobRequest, JobResponse};
 
-use super::options::{Limit, parse_limit, to_ms};
 use super::{send_job_request, unexpected_reply};
 use crate::args::{CommonArgs, JsonFlag};
 use crate::connect;
@@ -126,7 +126,7 @@ fn setting_changes(common: &CommonArgs, args: &SetArgs) -> Vec<SettingChange> {
         args.half_life.map(to_ms).map(SettingChange::HalfLife),
         args.reservation.map(to_ms).map(SettingChange::Reservation),
         args.mem_is_limit.map(SettingChange::MemoryIsLimit),
-        args.default_mem.map(|size| SettingChange::DefaultMemory(size.bytes_with_warning(common))),
+        args.default_mem.map(|size| SettingChange::DefaultMemory(values::bytes_with_warning(common, size))),
         args.default_time.map(|limit| SettingChange::DefaultTimeLimit(limit.0)),
         args.max_time.map(|limit| SettingChange::LongestTimeLimit(limit.0)),
     ];

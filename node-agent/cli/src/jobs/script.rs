@@ -3,15 +3,16 @@
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Read};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use cluster::queue::{JobOptions, StoredScript};
+use job_options::Draft;
 use machine::exit::Failure;
 use machine::user_files::{PathFd, check_program, open_input};
 use rustix::fs::OFlags;
-use slurm::batch::{DirectiveError, script};
+use slurm::batch::{DirectiveError, Request, script, skim};
 
 use super::args::SubmitArgs;
+use super::new_job::{SlurmUse, Submission};
 use super::preflight::{find_in_path, has_slash, is_executable};
 use crate::text_file::invalid_file;
 use header::Header;
@@ -27,23 +28,11 @@ pub(super) mod stored;
 mod tests;
 pub(super) mod variables;
 
-/// The properties that a job gets from its script, besides flags.
-#[derive(Debug, Default)]
-pub(super) struct AppliedScript {
-    pub(super) warnings: Vec<String>,
-    pub(super) stored: Option<Box<StoredScript>>,
-    /// The settings from `#SBATCH` lines that have no flag.
-    pub(super) options: JobOptions,
-    /// Whether the job gets Slurm's variables.
-    pub(super) is_for_slurm: bool,
-    pub(super) named_variables: NamedVariables,
-}
-
-/// If the command names a script, makes the command run it and adds the script's flags to those that `args` lacks.
-pub(super) fn apply(args: &mut SubmitArgs, current_dir: &Path) -> Result<AppliedScript, Failure> {
-    let Some(name) = args.command.first().cloned() else { return Ok(AppliedScript::default()) };
-    let (name, workdir) = (Path::new(&name), args.workdir.clone());
-    let dir = workdir.as_ref().map_or_else(|| current_dir.to_owned(), |dir| current_dir.join(dir));
+/// Reads the options of the command line and, if the command names a script, of its header. Makes the command run it.
+pub(super) fn read(args: &mut SubmitArgs, current_dir: &Path) -> Result<Submission, Failure> {
+    let name = PathBuf::from(args.command.first().cloned().unwrap_or_default());
+    let (name, of_flags) = (name.as_path(), Draft::default().with(&args.options.0));
+    let dir = current_dir.join(of_flags.workdir());
     let (file, mut warnings) = (dir.join(name), Vec::new());
     let is_stdin = name == Path::new("-");
     let mut text = match is_stdin {
@@ -53,7 +42,7 @@ pub(super) fn apply(args: &mut SubmitArgs, current_dir: &Path) -> Result<Applied
     if text.is_some()
         && !is_stdin
         && !has_slash(name)
-        && let Some(program) = find_in_path(name, search_path(args).as_deref(), &dir)
+        && let Some(program) = find_in_path(name, search_path(&of_flags).as_deref(), &dir)
         && program.canonicalize().ok() != file.canonicalize().ok()
     {
         let (name, program) = (name.display(), program.display());
@@ -72,11 +61,18 @@ pub(super) fn apply(args: &mut SubmitArgs, current_dir: &Path) -> Result<Applied
     if let Some((script, _, header)) = &argument {
         warnings.extend(hints::for_interpreted_script(args, name, script, header));
     }
-    flags::apply(args, &header.homing.lines).map_err(invalid)?;
-    let given_name = args.name.clone().or_else(|| args.options.job_name.clone());
-    let applied = args.sbatch.then(|| sbatch::apply(args, &header.sbatch.lines, name));
-    let (options, ignored) = applied.transpose().map_err(invalid)?.unwrap_or_default();
-    warnings.extend(ignored);
+    let (directives, has_sbatch) = flags::parse(&header.homing.lines).map_err(invalid)?;
+    args.sbatch |= has_sbatch;
+    let complete = |job: Draft| job.with(&directives).with(&args.options.0);
+    let mut job = complete(Draft::default());
+    if args.sbatch {
+        let request = Request::read(text.as_deref().unwrap_or_default());
+        let mut request = request.map_err(|failure| invalid_file(name, &failure.what))?;
+        sbatch::adapt(&mut request, &job.spec, name);
+        warnings.extend(request.warnings().iter().map(|text| format!("{}: {text}", name.display())));
+        job = complete(request.job);
+        args.wait |= request.waits;
+    }
     warnings.extend(header.warnings(args.sbatch).iter().map(|text| format!("{}: {text}", name.display())));
     let mut stored = match is_stdin {
         true => text.clone().map(script::without_file),
@@ -87,18 +83,19 @@ pub(super) fn apply(args: &mut SubmitArgs, current_dir: &Path) -> Result<Applied
         (None, Some((name, text, header))) => (name, text.as_slice(), header),
         (None, None) => (name, &[][..], header),
     };
-    let (named_variables, is_for_slurm) =
-        (NamedVariables::find(source), args.sbatch || header.is_for_slurm());
-    if is_for_slurm {
-        let mut requested = sbatch::requested(&header.sbatch.lines);
-        let file_name = script_name.file_name().map(|name| name.to_string_lossy().into_owned());
-        requested.job.name = given_name.or(requested.job.name).or(file_name);
-        variables::add(args, requested, &named_variables, current_dir);
-    }
+    let slurm = SlurmUse { is_requested: args.sbatch, named_variables: NamedVariables::find(source) };
+    job.spec.setting.has_slurm_variables = args.sbatch || header.is_for_slurm();
+    let requested = job.spec.setting.has_slurm_variables.then(|| {
+        let mut requested = if args.sbatch { job.clone() } else { skim(&header.sbatch.lines) };
+        let file_name = script_name.file_name().unwrap_or_default().to_string_lossy();
+        requested.spec.name =
+            Some(job.spec.any_name().or(requested.spec.any_name()).unwrap_or(&file_name).into());
+        requested
+    });
     if is_stdin {
         args.command[0] = "stdin".into();
     } else if text.is_some() {
-        args.command[0] = path_in_command(name, &file, args.workdir != workdir);
+        args.command[0] = path_in_command(name, &file, job.workdir() != of_flags.workdir());
     } else if args.sbatch {
         let why = "is not a script in the working directory";
         warnings.push(format!("no #SBATCH lines were read, because {} {why}", name.display()));
@@ -112,7 +109,8 @@ pub(super) fn apply(args: &mut SubmitArgs, current_dir: &Path) -> Result<Applied
     if !is_stdin {
         warnings.extend(other_users_warning(name, &file, stored.is_some()));
     }
-    Ok(AppliedScript { warnings, stored, options, is_for_slurm, named_variables })
+    job.spec.options.script = stored;
+    Ok(Submission { job, warnings, slurm, requested })
 }
 
 /// Returns the path by which a job finds `file`, which the user has called `name`.
@@ -155,8 +153,8 @@ fn read_start(file: &Path) -> Option<Vec<u8>> {
 }
 
 /// Returns the `PATH` that the job gets from the command line or from this process.
-fn search_path(args: &SubmitArgs) -> Option<OsString> {
-    let given = args.env.iter().rev().find_map(|flag| flag.as_bytes().strip_prefix(b"PATH="));
+fn search_path(job: &Draft) -> Option<OsString> {
+    let given = job.variables.iter().rev().find_map(|variable| variable.strip_prefix(b"PATH="));
     given.map(|value| OsStr::from_bytes(value).to_owned()).or_else(|| std::env::var_os("PATH"))
 }
 

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use cluster::queue::SignalTarget;
 use itertools::Itertools;
+use job_options::slurm::clock;
+use job_options::{OPTIONS, ShownJob, Units};
 use machine::exit::{ExitCode, Failure};
-use protocol::api::details::{DetailsQuery, RequestDetails, TaskDetails};
+use protocol::api::details::{DetailsQuery, TaskDetails};
 use protocol::api::job_client::JobClient;
 use protocol::api::jobs::{JobRequest, JobResponse, JobRow};
 use serde::Serialize;
@@ -41,19 +42,18 @@ pub(crate) async fn show_job(common: &CommonArgs, job: &str, is_json: bool) -> R
     let gone =
         || Failure::new(ExitCode::NotFound, format!("cannot show job {job}"), "its record has been removed");
     let details = rows.first().ok_or_else(gone)?;
-    let lines = public_lines(&row, details)
-        .into_iter()
-        .chain(details.request.iter().flat_map(|job| private_lines(job)));
+    let lines = lines(&row, details).into_iter();
     let lines = lines.filter_map(|(title, value)| Some((title, value.filter(|value| !value.is_empty())?)));
     let text = lines.map(|(title, value)| format!("{title:12}{}\n", escape::line(&value))).join("");
     print_report(is_json, &ShownJobJson { job: &row, details }, text)
 }
 
-fn public_lines(row: &JobRow, details: &TaskDetails) -> Vec<Line> {
-    let time = |unix_ms: Option<u64>| unix_ms.map(slurm::clock::format);
-    let needed = details.resources.iter().map(|(name, count)| format!("{name}={count}")).join(", ");
+fn lines(row: &JobRow, details: &TaskDetails) -> Vec<Line> {
+    let time = |unix_ms: Option<u64>| unix_ms.map(clock::format);
     let held = details.devices.iter().map(|(name, ids)| format!("{name} {}", ids.join(","))).join("; ");
-    vec![
+    let units = Units { bytes: format_bytes, ms: |ms| format_duration(Duration::from_millis(ms)) };
+    let job = ShownJob { row, details, request: details.request.as_deref(), units };
+    let mut lines = vec![
         ("job", Some(row.id.clone())),
         ("name", row.name.clone()),
         ("user", Some(row.user.clone())),
@@ -65,52 +65,72 @@ fn public_lines(row: &JobRow, details: &TaskDetails) -> Vec<Line> {
         ("attempt", (row.attempt > 0).then(|| row.attempt.to_string())),
         ("home", row.home.clone()),
         ("at", Some(row.nodes.join(","))),
-        ("partition", details.partition.clone()),
-        ("priority", Some(row.priority.to_string())),
-        ("cpus", Some(row.cpus.to_string())),
-        ("mem", (row.memory_bytes > 0).then(|| format_bytes(row.memory_bytes))),
-        ("mem-limit", row.memory_limit_bytes.map(format_bytes)),
-        ("resources", Some(needed)),
         ("devices", Some(held).filter(|_| row.array.is_none())),
-        ("time-limit", details.time_limit_ms.map(format_ms)),
         ("submitted", time(Some(row.submitted_unix_ms))),
-        ("begin", time(details.begin_unix_ms)),
         ("started", time(row.started_unix_ms)),
         ("ended", time(row.ended_unix_ms)),
-    ]
+        ("interactive", job.request.filter(|request| request.is_interactive).map(|_| "yes".to_owned())),
+    ];
+    lines.extend(OPTIONS.iter().filter_map(|option| Some((option.title, option.shown?(job)))));
+    lines
 }
 
-fn private_lines(job: &RequestDetails) -> Vec<Line> {
-    let early_signal = job.early_signal.map(|early| {
-        let whom = match early.target {
-            SignalTarget::All => "all processes",
-            SignalTarget::Shell => "the shell",
-            SignalTarget::Children => "the shell's children",
-            SignalTarget::Steps => "the programs of srun",
+#[cfg(test)]
+mod tests {
+    use cluster::queue::{EarlySignal, SignalTarget};
+    use protocol::api::details::RequestDetails;
+
+    use super::*;
+
+    #[test]
+    fn each_reported_option_has_its_line() {
+        let text = |text: &str| Some(text.to_owned());
+        let request = RequestDetails {
+            workdir: "/w".into(),
+            stdin: text("i"),
+            stdout: text("o"),
+            stderr: text("e"),
+            comment: text("c"),
+            account: text("a"),
+            after: vec![1],
+            after_any: vec![2],
+            nodes: vec!["n1".into()],
+            not_nodes: vec!["n2".into()],
+            retries: 3,
+            restarts: true,
+            early_signal: Some(EarlySignal { signal: 10, before_ms: 5000, target: SignalTarget::Shell }),
+            end_hook: text("h"),
+            is_preemptible: true,
+            ..RequestDetails::default()
         };
-        format!("{} to {whom}, {} before the limit", early.signal, format_ms(early.before_ms))
-    });
-    let namesakes = job.is_singleton.then(|| "earlier jobs of this name".to_owned());
-    vec![
-        ("signal", early_signal),
-        ("after", Some(job.after.iter().join(","))),
-        ("after-any", Some(job.after_any.iter().map(u64::to_string).chain(namesakes).join(","))),
-        ("node", Some(job.nodes.join(","))),
-        ("not-node", Some(job.not_nodes.join(","))),
-        ("retries", (job.retries > 0).then(|| job.retries.to_string())),
-        ("restart", job.restarts.then(|| "always".to_owned())),
-        ("preemptible", job.is_preemptible.then(|| "yes".to_owned())),
-        ("workdir", Some(job.workdir.clone())),
-        ("stdin", job.stdin.clone()),
-        ("stdout", job.stdout.clone()),
-        ("stderr", job.stderr.clone()),
-        ("on-end", job.end_hook.clone()),
-        ("interactive", job.is_interactive.then(|| "yes".to_owned())),
-        ("account", job.account.clone()),
-        ("comment", job.comment.clone()),
-    ]
-}
-
-fn format_ms(ms: u64) -> String {
-    format_duration(Duration::from_millis(ms))
+        let details = TaskDetails {
+            partition: text("p"),
+            resources: [("gpu".to_owned(), 2)].into(),
+            time_limit_ms: Some(9000),
+            request: Some(Box::new(request)),
+            ..TaskDetails::default()
+        };
+        let row = JobRow {
+            cpus: 4,
+            priority: 7,
+            memory_bytes: 5,
+            memory_limit_bytes: Some(6),
+            ..JobRow::default()
+        };
+        let shown = |details: &TaskDetails| {
+            let lines = lines(&row, details).into_iter().skip_while(|(title, _)| *title != "interactive");
+            lines.filter_map(|(title, value)| Some(format!("{title} {}", value?))).join("; ")
+        };
+        assert_eq!(
+            shown(&details),
+            "account a; comment c; cpus 4; resources gpu=2; mem 5 B; mem-limit 6 B; time-limit 9.0 s; priority 7; \
+             preemptible yes; after 1; after-any 2; node n1; not-node n2; partition p; \
+             signal 10 to the shell, 5.0 s before the limit; retries 3; restart always; on-end h; workdir /w; \
+             stdin i; stdout o; stderr e"
+        );
+        assert_eq!(
+            shown(&TaskDetails { request: None, ..details }),
+            "cpus 4; resources gpu=2; mem 5 B; mem-limit 6 B; time-limit 9.0 s; priority 7; partition p"
+        );
+    }
 }

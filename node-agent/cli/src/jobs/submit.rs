@@ -9,24 +9,30 @@ use protocol::api::job_client::JobClient;
 use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
 
 use serde::Serialize;
+use slurm::batch::job::reserve_whole_node;
 
 use super::args::{RerunArgs, SubmitArgs};
 use super::environment::dropped_variables_warning;
-use super::new_job::{SlurmUse, build_job};
+use super::new_job::{SlurmUse, Submission};
 use super::preflight;
 use super::script::stored;
 use crate::args::CommonArgs;
-use crate::{print_report, print_status};
+use crate::{OrFail, print_report, print_status};
 
 pub(crate) async fn submit_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<u8, Failure> {
-    let (is_json, waits, is_named_by_flag) = (args.json, args.wait, args.name.is_some());
-    args.time_limit = args.time_limit.or(args.time.map(Into::into));
-    let is_interactive = args.interactive;
-    if is_interactive && args.command.is_empty() {
+    let is_named_by_flag = args.options.0.iter().any(|setting| setting.option.name == "name");
+    if args.interactive && args.command.is_empty() {
         args.command
             .push(std::env::var_os("SHELL").filter(|shell| !shell.is_empty()).unwrap_or("/bin/sh".into()));
     }
-    let (mut job, slurm) = build_job(common, args)?;
+    let current_dir = std::env::current_dir().or_fail("cannot determine the working directory")?;
+    let mut submission = Submission::read(&mut args, &current_dir)?;
+    submission.warnings.iter().for_each(|warning| print_status(common, warning));
+    if submission.job.slurm.is_exclusive {
+        reserve_whole_node(&mut JobClient::connect(&common.agent_socket()).await?, &mut submission.job)
+            .await?;
+    }
+    let (mut job, slurm) = submission.into_job(&current_dir)?;
     preflight::warnings(&job.spec).iter().for_each(|warning| print_status(common, warning));
     dropped_variables_warning(&job.spec.setting.env).inspect(|warning| print_status(common, warning));
     if common.timeout.is_some() && job.spec.time_limit_ms.is_none() {
@@ -36,10 +42,10 @@ pub(crate) async fn submit_job(common: &CommonArgs, mut args: SubmitArgs) -> Res
     if slurm.is_requested && !is_named_by_flag {
         let_name_repeat(common, &mut job.spec).await?;
     }
-    if is_interactive {
+    if args.interactive {
         return run_interactively(common, Box::new(job), &slurm).await;
     }
-    queue_job(common, Box::new(job), &slurm, is_json, waits).await
+    queue_job(common, Box::new(job), &slurm, args.json, args.wait).await
 }
 
 /// Submits a job whose streams are those of this command, and returns its exit status.
@@ -162,7 +168,8 @@ fn drop_dispensable(options: &mut JobOptions, is_sbatch: bool, why: &str) -> Opt
     let before = options.clone();
     let script = options.script.take_if(|script| !script.has_no_file);
     let name = options.name.take_if(|_| is_sbatch && !options.is_singleton);
-    (options.comment, options.account) = (None, None);
+    // Such a cluster has no labels, so any partition is the whole of it.
+    (options.comment, options.account, options.partition) = (None, None, None);
     (options.follows_slurm, options.forbids_requeue) = (false, false);
     let name_warning = name.map(|name| format!("the job is not named {name}: {why}"));
     let warnings = script.map(|_| stored::not_stored_warning(why)).into_iter().chain(name_warning);

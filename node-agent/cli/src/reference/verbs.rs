@@ -3,6 +3,8 @@
 use clap::builder::{PossibleValue, StyledStr};
 use clap::{Arg, Command};
 use itertools::Itertools;
+use job_options::OPTIONS;
+use job_options::slurm::getopt::entries;
 
 use super::{GENERATED_NOTE, GROUPS, verbs_of_group};
 
@@ -19,8 +21,41 @@ pub(super) fn render(command: &Command) -> String {
         blocks.push(format!("## {heading}"));
         blocks.extend(verbs_of_group(command, names).iter().map(|(name, verb)| render_verb(name, verb)));
     }
+    blocks.push(render_job_options());
     blocks.join("\n\n") + "\n"
 }
+
+fn render_job_options() -> String {
+    let rows = OPTIONS.iter().map(|option| {
+        let flag = if option.is_flag() { format!("`--{}`", option.name) } else { String::new() };
+        let mut spellings =
+            option.spellings.iter().flat_map(|spelling| entries(spelling.entries)).map(|entry| {
+                format!(
+                    "`{}--{}`",
+                    entry.letter.map(|letter| format!("-{letter}, ")).unwrap_or_default(),
+                    entry.name
+                )
+            });
+        let variables = option.spellings.iter().filter_map(|spelling| spelling.input_variable);
+        let variables = variables.map(|name| format!("`{name}`")).join(", ");
+        let can_change =
+            OPTIONS.iter().any(|other| other.name == option.canonical_name() && other.update.is_some());
+        format!(
+            "| {flag} | {} | {} | {variables} |",
+            if can_change { "yes" } else { "" },
+            spellings.join(", ")
+        )
+    });
+    format!("{JOB_OPTIONS_HEAD}\n{}", rows.format("\n"))
+}
+
+const JOB_OPTIONS_HEAD: &str = "## Job options
+
+Each of these flags of `submit` is also a key of a [job file](job-files.md), and can be in a [`#HOMING` line](scripts.md#homing-lines).
+[`sbatch`](slurm.md#sbatch) and `submit --sbatch` read Slurm's options and variables, whose values have Slurm's syntax.
+
+| flag | in `update` | Slurm's options | Slurm's variables |
+|---|---|---|---|";
 
 fn render_verb(name: &str, verb: &Command) -> String {
     let is_own = |arg: &&Arg| {

@@ -146,6 +146,12 @@ impl ResourceLimit {
     }
 }
 
+impl Default for JobSpec {
+    fn default() -> JobSpec {
+        JobSpec::new(Vec::new(), Vec::new(), Home::Any)
+    }
+}
+
 impl JobSpec {
     /// Returns the number of tasks in the job.
     #[must_use]

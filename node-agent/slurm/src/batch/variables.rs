@@ -3,59 +3,56 @@
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
-use std::sync::LazyLock;
 
-use cluster::queue::{TaskArray, WHOLE_CLUSTER_PARTITION};
+use cluster::queue::{GPU_RESOURCE, TaskArray, WHOLE_CLUSTER_PARTITION};
+use job_options::Draft;
 use jobs::slurm::host_name;
 use machine::accounts::look_up_user_name;
 
 /// A job's requests, as its script learns them from variables.
 #[derive(Clone, Debug)]
 pub struct Allocation<'a> {
-    /// The job's name.
-    pub name: String,
-    /// The cores of the whole job.
-    pub cpus: u32,
+    job: &'a Draft,
+    requested: &'a Draft,
     /// The number of Slurm's tasks, if it is to be set.
     pub tasks: Option<u32>,
     /// The cores of each such task, if they are to be set.
     pub cpus_per_task: Option<u32>,
     /// The memory of the whole job, if it is to be set.
     pub memory_bytes: Option<u64>,
-    /// The number of GPUs.
-    pub gpus: Option<u32>,
-    /// The indices of the tasks.
-    pub array: Option<&'a TaskArray>,
-    /// Variables that repeat the value of one option.
-    pub echoed: BTreeMap<&'static str, String>,
-    /// Whether the job inherits the whole environment of this process.
-    pub inherits_all: bool,
 }
 
-impl Allocation<'_> {
+impl<'a> Allocation<'a> {
+    /// Describes `job` as `sbatch` does. `requested` has its name and its options in Slurm's spelling, applied or not.
+    #[must_use]
+    pub fn new(job: &'a Draft, requested: &'a Draft) -> Self {
+        let (tasks, cpus_per_task) = (requested.slurm.task_count(), requested.slurm.cpus_per_task);
+        Allocation { job, requested, tasks, cpus_per_task, memory_bytes: job.memory_bytes }
+    }
+
     /// Returns Slurm's variables for a job that is submitted from `submit_dir`.
     #[must_use]
-    pub fn variables(self, submit_dir: &Path) -> Vec<(&'static str, OsString)> {
+    pub fn variables(self, submit_dir: &Path) -> Vec<(OsString, OsString)> {
         let mut variables: BTreeMap<&str, String> =
             FIXED.iter().map(|(name, value)| (*name, (*value).into())).collect();
         for (name, default) in [("TMPDIR", "/tmp"), ("SLURM_CONF", "/etc/slurm/slurm.conf")] {
-            if !self.inherits_all || std::env::var_os(name).is_none_or(|value| value.is_empty()) {
+            if !self.job.inherits_all || std::env::var_os(name).is_none_or(|value| value.is_empty()) {
                 variables.insert(name, default.into());
             }
         }
         variables.extend([
-            ("SLURM_JOB_NAME", self.name),
+            ("SLURM_JOB_NAME", self.requested.spec.any_name().unwrap_or_default().to_owned()),
             ("SLURM_JOB_USER", look_up_user_name(rustix::process::geteuid().as_raw())),
             ("SLURM_SUBMIT_HOST", host_name()),
         ]);
-        let of_array = |number: fn(&TaskArray) -> u32| self.array.map(number);
+        let of_array = |number: fn(&TaskArray) -> u32| self.job.spec.array.as_ref().map(number);
         let numbers = [
-            ("SLURM_CPUS_ON_NODE", Some(self.cpus)),
-            ("SLURM_JOB_CPUS_PER_NODE", Some(self.cpus)),
+            ("SLURM_CPUS_ON_NODE", Some(self.job.cpus().max(1))),
+            ("SLURM_JOB_CPUS_PER_NODE", Some(self.job.cpus().max(1))),
             ("SLURM_CPUS_PER_TASK", self.cpus_per_task),
             ("SLURM_NTASKS", self.tasks),
             ("SLURM_NPROCS", self.tasks),
-            ("SLURM_GPUS_ON_NODE", self.gpus),
+            ("SLURM_GPUS_ON_NODE", self.job.resources().remove(GPU_RESOURCE).filter(|count| *count > 0)),
             ("SLURM_ARRAY_TASK_COUNT", of_array(TaskArray::task_count)),
             ("SLURM_ARRAY_TASK_MIN", of_array(TaskArray::first)),
             ("SLURM_ARRAY_TASK_MAX", of_array(|array| array.indices().last().unwrap_or_default())),
@@ -63,9 +60,9 @@ impl Allocation<'_> {
         ];
         variables.extend(numbers.into_iter().filter_map(|(name, number)| Some((name, number?.to_string()))));
         variables.extend(self.memory_bytes.map(|bytes| ("SLURM_MEM_PER_NODE", (bytes >> 20).to_string())));
-        variables.extend(self.echoed);
-        let variables = variables.into_iter().map(|(name, value)| (name, value.into()));
-        variables.chain([("SLURM_SUBMIT_DIR", submit_dir.into())]).collect()
+        variables.extend(self.requested.slurm.echoed.clone());
+        let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into()));
+        variables.chain([("SLURM_SUBMIT_DIR".into(), submit_dir.into())]).collect()
     }
 }
 
@@ -100,17 +97,6 @@ pub fn is_optional(name: &str) -> bool {
         "STEP",
     ];
     name.strip_prefix("SLURM_").is_some_and(|rest| prefixes.iter().any(|prefix| rest.starts_with(prefix)))
-}
-
-/// Returns this process's umask. Reading it clears it briefly for all threads, so that happens only once.
-#[must_use]
-pub fn own_umask() -> u32 {
-    static MASK: LazyLock<u32> = LazyLock::new(|| {
-        let mask = rustix::process::umask(rustix::fs::Mode::empty());
-        rustix::process::umask(mask);
-        mask.as_raw_mode()
-    });
-    *MASK
 }
 
 /// Variables that every job inherits from the submitter, besides `LC_*`.

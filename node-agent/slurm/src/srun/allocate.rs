@@ -4,17 +4,18 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use console::{Attachment, Console};
+use job_options::Draft;
 use jobs::signal::STEP_LAUNCHER_NAME;
 use machine::exit::Failure;
 use protocol::api::job_client::JobClient;
 
 use super::options::{JOB_ONLY_OPTIONS, OPTIONS};
-use crate::batch::{BatchOptions, job};
+use crate::batch::job;
 use crate::getopt::Arguments;
 use crate::{print_message, refusal};
 
 pub(super) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -> Result<u8, Failure> {
-    let (mut words, mut options) = (Arguments::new(OPTIONS, args), BatchOptions::default());
+    let (mut words, mut options) = (Arguments::new(OPTIONS, args), Draft::for_slurm());
     let (mut command, mut has_terminal, mut is_quiet) =
         (vec![OsString::from(STEP_LAUNCHER_NAME)], false, false);
     let (mut overcommits, mut reads_input) = (false, true);
@@ -25,7 +26,7 @@ pub(super) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -
         reads_input &= given.name != "input";
         super::options::check_mpi(&given)?;
         if !["input", "output", "error"].contains(&given.name) {
-            options.set(&given)?;
+            options.set_slurm(&given)?;
         }
         // The job starts in that directory.
         if given.name != "chdir" && !JOB_ONLY_OPTIONS.contains(&given.name) {
@@ -36,11 +37,11 @@ pub(super) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -
     let rest = words.into_rest();
     let program = rest.first().ok_or_else(|| refusal("No command given to execute."))?;
     let name = Path::new(program).file_name().unwrap_or(program).to_string_lossy().into_owned();
-    options.job.name.get_or_insert(name);
+    options.spec.options.name.get_or_insert(name);
     command.extend(std::iter::once("--".into()).chain(rest));
 
     let mut agent = JobClient::connect(socket).await?;
-    let warnings: Vec<String> = options.model_warnings().collect();
+    let warnings = options.slurm.warnings.clone();
     let mut job = job::describe(&mut agent, options, command).await?;
     if overcommits {
         job.spec.cpus = 1;

@@ -16,7 +16,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use cluster::queue::GPU_RESOURCE;
+use cluster::queue::{GPU_RESOURCE, OsBytes};
 use itertools::Itertools;
 use jobs::file_pattern::PatternValues;
 use jobs::signal::STEP_LAUNCHER_NAME;
@@ -56,8 +56,8 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -
         false => SharedOutput::new(streams, step.ranks).or_fail("cannot create a pipe")?,
     };
     let mut opened = HashSet::new();
-    let locate = |dir: &String| PathFd::locate(dir.as_ref()).or_fail(format!("cannot enter {dir}"));
-    let workdir = step.job.workdir.as_ref().map(locate).transpose()?;
+    let locate = |dir: &Path| PathFd::locate(dir).or_fail(format!("cannot enter {}", dir.display()));
+    let workdir = Some(step.job.workdir()).filter(|dir| *dir != Path::new("")).map(locate).transpose()?;
     let commands =
         (0..step.ranks).map(|rank| command_for(&step, rank, workdir.as_ref(), &output, &mut opened));
     supervise::run(commands.collect::<Result<_, _>>()?, output.into_copiers(), &step)
@@ -101,7 +101,7 @@ fn command_for(
 ) -> Result<Command, Failure> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("srun").arg(COPY_ARGUMENT).arg(&step.program).args(&step.arguments);
-    if step.job.limits_environment {
+    if !step.job.inherits_all {
         let is_of_job = |name: &OsString| {
             ["SLURM", "HOMING_", "CUDA_", "ROCR_", "HIP_"]
                 .iter()
@@ -110,14 +110,13 @@ fn command_for(
         let of_job = std::env::vars_os().filter(|(name, _)| is_of_job(name));
         command.env_clear().envs(variables::inherited(false, false)).envs(of_job);
     }
-    command.envs(step.job.exported_variables()).envs(step_variables(step, rank));
+    command.envs(step.job.defined_variables()?).envs(step_variables(step, rank));
     if let Some(dir) = workdir {
         command.current_dir(dir.proc_fd_path());
     }
-    let path = |pattern: &String| {
-        PathBuf::from(step.job.workdir.as_deref().unwrap_or("")).join(expand(pattern, rank))
-    };
-    if let Some(path) = step.job.input.as_ref().map(path) {
+    let files = &step.job.spec.setting;
+    let path = |pattern: &OsBytes| step.job.workdir().join(expand(pattern, rank));
+    if let Some(path) = files.stdin.as_ref().map(path) {
         command.stdin(open_input(&path, OFlags::RDONLY).or_fail(format!("cannot read {}", path.display()))?);
     } else if step.copies_input {
         command.stdin(Stdio::piped());
@@ -128,20 +127,23 @@ fn command_for(
         let what = format!("cannot write {}", path.display());
         let file =
             open_output(&path, OFlags::WRONLY | OFlags::APPEND, Mode::from_raw_mode(0o666)).or_fail(&what)?;
-        if !step.job.job.appends_output && file.metadata().or_fail(&what)?.is_file() && opened.insert(path) {
+        if !step.job.spec.options.appends_output
+            && file.metadata().or_fail(&what)?.is_file()
+            && opened.insert(path)
+        {
             file.set_len(0).or_fail(what)?;
         }
         Ok::<_, Failure>(Stdio::from(file))
     };
-    let [stdout, stderr] = [step.job.output.as_ref(), step.job.error.as_ref().or(step.job.output.as_ref())]
+    let [stdout, stderr] = [files.stdout.as_ref(), files.stderr.as_ref().or(files.stdout.as_ref())]
         .map(|pattern| pattern.map(path).map(&mut open).transpose());
     let [unnamed_stdout, unnamed_stderr] = output.streams().or_fail("cannot duplicate a pipe")?;
     command.stdout(stdout?.unwrap_or(unnamed_stdout)).stderr(stderr?.unwrap_or(unnamed_stderr));
     Ok(command)
 }
 
-fn expand(pattern: &str, rank: u32) -> OsString {
-    if pattern == "none" {
+fn expand(pattern: &[u8], rank: u32) -> OsString {
+    if pattern == b"none" {
         return "/dev/null".into();
     }
     let [name, user, node] = ["SLURM_JOB_NAME", "SLURM_JOB_USER", "SLURMD_NODENAME"].map(variable);
@@ -156,7 +158,7 @@ fn expand(pattern: &str, rank: u32) -> OsString {
         step: Some(step_number()),
         rank,
     };
-    OsString::from_vec(values.expand(pattern.as_bytes()))
+    OsString::from_vec(values.expand(pattern))
 }
 
 fn step_variables(step: &Step, rank: u32) -> Vec<(&'static str, String)> {
@@ -170,7 +172,7 @@ fn step_variables(step: &Step, rank: u32) -> Vec<(&'static str, String)> {
     let mut numbers = counts.map(|name| (name, step.ranks)).to_vec();
     numbers.extend([("SLURM_PROCID", rank), ("SLURM_LOCALID", rank), ("SLURM_STEP_NUM_NODES", 1)]);
     numbers.extend([("SLURM_STEP_ID", step_number()), ("SLURM_STEPID", step_number())]);
-    numbers.extend(step.job.cpus_per_task.map(|cpus| ("SLURM_CPUS_PER_TASK", cpus)));
+    numbers.extend(step.job.slurm.cpus_per_task.map(|cpus| ("SLURM_CPUS_PER_TASK", cpus)));
     let mut variables: Vec<_> =
         numbers.into_iter().map(|(name, number)| (name, number.to_string())).collect();
     variables.push(("SLURM_GTIDS", (0..step.ranks).join(",")));

@@ -2,11 +2,11 @@
 
 use std::ffi::OsString;
 
+use job_options::Draft;
 use machine::exit::Failure;
 use rustix::fs::{FileType, fstat};
 
 use super::{number, variable};
-use crate::batch::BatchOptions;
 use crate::getopt::{Arguments, Given, OptionError, OptionTable};
 use crate::refusal;
 
@@ -15,7 +15,7 @@ pub(crate) struct Step {
     pub(super) program: OsString,
     pub(super) arguments: Vec<OsString>,
     /// The options that mean the same as for a job.
-    pub(super) job: BatchOptions,
+    pub(super) job: Draft,
     pub(super) ranks: u32,
     pub(super) gpus_per_rank: Option<u32>,
     pub(super) has_labels: bool,
@@ -31,8 +31,8 @@ pub(crate) struct Step {
 impl Step {
     /// Parses the command line of a step in a job that has `cpus` cores.
     pub(crate) fn parse(args: Vec<OsString>, cpus: u32) -> Result<Step, Failure> {
-        let (mut words, mut job) = (Arguments::new(OPTIONS, args), BatchOptions::default());
-        job.job.appends_output = variable("SLURM_OPEN_MODE") == "a";
+        let (mut words, mut job) = (Arguments::new(OPTIONS, args), Draft::for_slurm());
+        job.spec.options.appends_output = variable("SLURM_OPEN_MODE") == "a";
         let [mut has_labels, mut kills_on_failure, mut overcommits, mut has_terminal] = [false; 4];
         // A step that another one starts would wait for its own cores.
         let mut overlaps = !variable("SLURM_STEP_ID").is_empty();
@@ -52,13 +52,13 @@ impl Step {
                         .into());
                 }
                 "exclusive" => {}
-                _ => drop(job.set(&given)?),
+                _ => job.set_slurm(&given)?,
             }
         }
         let mut command = words.into_rest().into_iter();
         let program = command.next().ok_or_else(|| refusal("No command given to execute."))?;
-        let ranks = job.task_count().or(number("SLURM_NTASKS")).unwrap_or(1);
-        let cores = ranks.saturating_mul(job.cpus_per_task.unwrap_or(1));
+        let ranks = job.slurm.task_count().or(number("SLURM_NTASKS")).unwrap_or(1);
+        let cores = ranks.saturating_mul(job.slurm.cpus_per_task.unwrap_or(1));
         if !overcommits && cores > cpus || ranks > RANKS_MAX {
             return Err(refusal("Unable to create step: More processors requested than permitted"));
         }
@@ -81,14 +81,15 @@ impl Step {
     }
 
     fn check_streams_and_gpus(&self) -> Result<(), Failure> {
-        if self.has_labels && (self.job.output.is_some() || self.job.error.is_some()) {
+        let files = &self.job.spec.setting;
+        if self.has_labels && (files.stdout.is_some() || files.stderr.is_some()) {
             return Err(refusal(
                 "--label is not supported with --output or --error; redirect srun's output instead",
             ));
         }
         let of_job = number::<u32>("SLURM_GPUS_ON_NODE").unwrap_or(0);
         let requested = self.gpus_per_rank.map(|count| count.saturating_mul(self.ranks));
-        match requested.or(Some(self.job.all_gpus()).filter(|count| *count > 0)) {
+        match requested.or(self.job.slurm.gpus().filter(|count| *count > 0)) {
             Some(count) if count != of_job => Err(refusal(format!(
                 "a step gets all {of_job} GPUs of its job, and this one requests {count}; submit a job for each step"
             ))),

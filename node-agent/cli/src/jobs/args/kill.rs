@@ -3,9 +3,9 @@
 use std::ffi::OsString;
 
 use clap::{Args, Parser};
+use job_options::values::Recipients;
 
 use crate::args::{CliArgs, Verb};
-use crate::jobs::options::Recipients;
 use crate::values::{self, ValueError};
 
 /// Arguments of `homing kill`.
@@ -60,7 +60,7 @@ fn parse_signal(text: &str) -> Result<i32, ValueError> {
     let named = SIGNALS.iter().find(|(known, _)| *known == name).map(|(_, number)| *number);
     let known = |number: &i32| SIGNALS.iter().any(|(_, known)| known == number);
     let number = named.or_else(|| text.parse().ok().filter(known));
-    number.ok_or_else(|| ValueError::Signal(text.to_owned()))
+    number.ok_or_else(|| job_options::values::ValueError::Signal(text.to_owned()).into())
 }
 
 const SIGNALS: [(&str, i32); 20] = [

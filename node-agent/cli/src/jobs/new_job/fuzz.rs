@@ -5,7 +5,7 @@ use std::fs;
 use clap::Parser;
 use fuzzing::{Outcome, target};
 
-use super::build_job;
+use super::Submission;
 use crate::args::{CliArgs, Verb};
 
 /// Returns a decoder that saves its input as `name`, and builds the job of `homing submit FLAGS name`.
@@ -13,11 +13,11 @@ fn submit(flags: &[&str], name: &str) -> impl FnMut(&[u8]) -> Outcome + use<> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(name);
     let words = ["homing", "--quiet", "submit"].into_iter().chain(flags.iter().copied()).chain(path.to_str());
-    let CliArgs { common, verb: Verb::Submit(args) } = CliArgs::parse_from(words) else { unreachable!() };
+    let CliArgs { verb: Verb::Submit(args), .. } = CliArgs::parse_from(words) else { unreachable!() };
     move |input| {
-        let _keep = &dir;
         fs::write(&path, input).unwrap();
-        let checked = build_job(&common, (*args).clone()).and_then(|(job, slurm)| {
+        let read = Submission::read(&mut args.clone(), dir.path());
+        let checked = read.and_then(|new| new.into_job(dir.path())).and_then(|(job, slurm)| {
             job.check_limits()?;
             Ok((
                 job.spec.check().is_ok(),

@@ -35,7 +35,6 @@ impl Header {
     pub(super) fn warnings(&self, applies_sbatch: bool) -> Vec<String> {
         let mut warnings: Vec<String> = self.homing.warnings().collect();
         if applies_sbatch {
-            warnings.extend(self.sbatch.warnings());
             warnings.extend(self.lacks_srun.then(|| script::SRUN_ADVICE.to_owned()));
         } else if !self.sbatch.lines.is_empty() {
             warnings.push("its #SBATCH lines are ignored; to apply them, submit it with --sbatch".to_owned());

@@ -2,44 +2,36 @@
 //! A task's home sets the [others](jobs::slurm).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::path::Path;
 
-use cluster::queue::{GPU_RESOURCE, JobSpec};
+use cluster::queue::JobSpec;
+use job_options::Draft;
 use jobs::slurm::is_set_at_home;
 use machine::clock::unix_ms;
-use slurm::batch::BatchOptions;
 use slurm::batch::variables::{Allocation, is_optional};
 
-use crate::jobs::args::SubmitArgs;
+use crate::jobs::new_job::SlurmUse;
 
-/// Puts Slurm's variables before those of `args`, whose other settings must be final.
-pub(super) fn add(
-    args: &mut SubmitArgs,
-    requested: BatchOptions,
-    named: &NamedVariables,
+/// Returns Slurm's variables for `job`, whose script has `requested` these options.
+pub(in crate::jobs) fn for_script(
+    job: &Draft,
+    requested: &Draft,
+    usage: &SlurmUse,
     current_dir: &Path,
-) {
-    let (cpus, tasks) = (args.cpus.unwrap_or(1).max(1), requested.task_count());
-    let allocation = Allocation {
-        name: requested.job.name.unwrap_or_default(),
-        cpus,
-        // Libraries such as PyTorch Lightning conclude from SLURM_NTASKS that srun has started their workers. But
-        // `--sbatch` has always set it, and programs may rely on that.
-        tasks: tasks.or((args.sbatch || named.needs_task_count).then_some(1)),
-        cpus_per_task: Some((cpus / tasks.unwrap_or(1)).max(1)),
-        memory_bytes: args.mem.map(|memory| memory.bytes()),
-        gpus: args.gpus.or_else(|| Some(args.resource.iter().rfind(|(name, _)| name == GPU_RESOURCE)?.1)),
-        array: args.array.as_ref(),
-        echoed: requested.echoed,
-        inherits_all: args.env_all,
-    };
+) -> Vec<(OsString, OsString)> {
+    let mut allocation = Allocation::new(job, requested);
+    allocation.cpus_per_task = Some((job.cpus() / allocation.tasks.unwrap_or(1).max(1)).max(1));
+    allocation.memory_bytes = job.memory_bytes();
+    // Libraries such as PyTorch Lightning conclude from SLURM_NTASKS that srun has started their workers. But
+    // `--sbatch` has always set it, and programs may rely on that.
+    let needs_tasks = usage.is_requested || usage.named_variables.needs_task_count;
+    allocation.tasks = allocation.tasks.or(needs_tasks.then_some(1));
     let mut variables = allocation.variables(current_dir);
     // The task's home replaces this. One of release 0.2.0 does not, and `rm -r scratch/$SLURM_JOBID` needs a value.
-    variables.push((LEGACY_JOB_ID, format!("{}{:05}", unix_ms(), std::process::id() % 100_000).into()));
-    let definitions =
-        variables.into_iter().map(|(name, value)| [OsString::from(name), value].join(OsStr::new("=")));
-    args.env = definitions.chain(std::mem::take(&mut args.env)).collect();
+    variables
+        .push((LEGACY_JOB_ID.into(), format!("{}{:05}", unix_ms(), std::process::id() % 100_000).into()));
+    variables
 }
 
 /// The Slurm variables that a script names outside comment lines, before it assigns them.

@@ -1,7 +1,5 @@
 //! Rewrites Slurm's placeholders in file names as homing's, which every release knows.
 
-use std::path::PathBuf;
-
 use cluster::queue::limits::PATH_BYTES;
 use machine::accounts::look_up_user_name;
 
@@ -12,8 +10,8 @@ pub(super) struct FileNames<'a> {
 }
 
 impl FileNames<'_> {
-    /// Rewrites a file name with homing's placeholders. Adds those that have no exact equivalent to `ignored`.
-    pub(super) fn translate(&self, pattern: &str, ignored: &mut Vec<String>) -> PathBuf {
+    /// Rewrites a file name with homing's placeholders. Warns of those that have no exact equivalent.
+    pub(super) fn translate(&self, pattern: &str, warnings: &mut Vec<String>) -> String {
         let (mut name, mut rest) = (String::new(), pattern);
         // A name that is too long is refused later, however much longer it would get.
         while let Some((before, after)) = rest.split_once('%').filter(|_| name.len() <= PATH_BYTES.max) {
@@ -24,7 +22,7 @@ impl FileNames<'_> {
             rest = characters.as_str();
             let written = &after[..after.len() - rest.len()];
             if unpadded.len() < after.len() {
-                ignored.push(format!("padding in %{written}"));
+                warnings.push(format!("the padding in %{written} is ignored"));
             }
             name.push_str(&match letter {
                 // Slurm gives each task of an array a job number of its own.
@@ -35,12 +33,12 @@ impl FileNames<'_> {
                 Some('u') => look_up_user_name(rustix::process::geteuid().as_raw()).replace('%', "%%"),
                 Some('%') | None => "%%".to_owned(),
                 Some(_) => {
-                    ignored.push(format!("%{written} in a file name"));
+                    warnings.push(format!("%{written} in a file name is ignored"));
                     format!("%%{written}")
                 }
             });
         }
-        (name + rest).into()
+        name + rest
     }
 }
 
@@ -58,8 +56,9 @@ mod tests {
             ("%N.%ä%", false, "%%N.%%ä%%"),
         ] {
             let names = FileNames { job_name: "a%b", is_array };
-            assert_eq!(names.translate(pattern, &mut ignored), PathBuf::from(expected));
+            assert_eq!(names.translate(pattern, &mut ignored), expected);
         }
-        assert_eq!(ignored, ["padding in %3a", "%N in a file name", "%ä in a file name"]);
+        let expected = ["the padding in %3a", "%N in a file name", "%ä in a file name"];
+        assert_eq!(ignored, expected.map(|what| format!("{what} is ignored")));
     }
 }

@@ -7,19 +7,16 @@ use cluster::queue::limits::Limit;
 use cluster::queue::{EarlySignal, SignalTarget};
 use nix::sys::signal::Signal;
 
-use crate::getopt::ListError;
+use super::getopt::ListError;
 
 /// Parses a size into bytes. A number without a unit means MiB.
-pub(crate) fn parse_memory(text: &str) -> Option<u64> {
-    let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len()));
-    let is_plain = number.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b'.' | b' '))
-        && unit.bytes().all(|byte| byte.is_ascii_alphabetic());
-    let unit = if unit.is_empty() { "M" } else { unit };
-    parse_size::Config::new().with_binary().parse_size(format!("{number}{unit}")).ok().filter(|_| is_plain)
+pub fn parse_memory(text: &str) -> Option<u64> {
+    let unit = if text.contains(|c: char| c.is_ascii_alphabetic()) { "" } else { "M" };
+    crate::values::parse_byte_size(&format!("{text}{unit}")).ok()
 }
 
 /// Formats a size in the largest unit of which it is a multiple of a half, from MiB on.
-pub(crate) fn format_memory(bytes: u64) -> String {
+pub fn format_memory(bytes: u64) -> String {
     let mib = bytes.div_ceil(1 << 20);
     let mut units = [(1 << 20, 'T'), (1 << 10, 'G')].into_iter();
     match units.find(|(size, _)| mib >= *size && mib.is_multiple_of(size / 2)) {
@@ -30,15 +27,15 @@ pub(crate) fn format_memory(bytes: u64) -> String {
 }
 
 /// Formats a size as `--noconvert` requests.
-pub(crate) fn format_mebibytes(bytes: u64) -> String {
+pub fn format_mebibytes(bytes: u64) -> String {
     if bytes == 0 { "0".to_owned() } else { format!("{}M", bytes.div_ceil(1 << 20)) }
 }
 
 /// [`format_memory`] or [`format_mebibytes`].
-pub(crate) type MemoryFormat = fn(u64) -> String;
+pub type MemoryFormat = fn(u64) -> String;
 
 /// Parses `MINUTES[:SECONDS]`, `HOURS:MINUTES:SECONDS` or `DAYS-HOURS[:MINUTES[:SECONDS]]`. Zero means no limit.
-pub(crate) fn parse_time(text: &str) -> Option<Duration> {
+pub fn parse_time(text: &str) -> Option<Duration> {
     if ["unlimited", "infinite", "-1"].iter().any(|word| text.eq_ignore_ascii_case(word)) {
         return Some(Duration::ZERO);
     }
@@ -56,21 +53,22 @@ pub(crate) fn parse_time(text: &str) -> Option<Duration> {
 }
 
 /// Converts a time limit, which Slurm rounds up to whole minutes.
-pub(crate) fn limit_ms(limit: Duration) -> u64 {
+pub fn limit_ms(limit: Duration) -> u64 {
     limit.as_secs().div_ceil(60) * 60_000
 }
 
-pub(crate) const TIME_EXAMPLES: &str = "a time such as 30 (minutes), 1:30:00 or 2-12";
+/// Describes what [`parse_time`] accepts, for an error message.
+pub const TIME_EXAMPLES: &str = "a time such as 30 (minutes), 1:30:00 or 2-12";
 
 /// Formats a duration as `[DAYS-]HH:MM:SS`.
-pub(crate) fn format_long_time(ms: u64) -> String {
+pub fn format_long_time(ms: u64) -> String {
     let seconds = ms / 1000;
     let days = if seconds >= 86_400 { format!("{}-", seconds / 86_400) } else { String::new() };
     format!("{days}{:02}:{:02}:{:02}", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60)
 }
 
 /// Formats a duration as `[[DAYS-]HOURS:]MINUTES:SS`.
-pub(crate) fn format_short_time(ms: u64) -> String {
+pub fn format_short_time(ms: u64) -> String {
     match ms / 1000 {
         seconds @ 0..3600 => format!("{}:{:02}", seconds / 60, seconds % 60),
         seconds @ 3600..86_400 => format!("{}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60),
@@ -87,7 +85,7 @@ pub fn parse_signal(text: &str) -> Option<i32> {
 }
 
 /// Parses `[B:]SIGNAL[@SECONDS]`.
-pub(crate) fn parse_early_signal(text: &str) -> Option<EarlySignal> {
+pub fn parse_early_signal(text: &str) -> Option<EarlySignal> {
     let (flags, rest) = text.split_once(':').unwrap_or(("", text));
     let target = match flags.to_ascii_uppercase().as_str() {
         "" | "R" => SignalTarget::Steps,
@@ -100,7 +98,7 @@ pub(crate) fn parse_early_signal(text: &str) -> Option<EarlySignal> {
 }
 
 /// Expands a list such as `a,n[01-03,7]` to at most `limit` names.
-pub(crate) fn expand_host_list(mut text: &str, limit: Limit) -> Result<Vec<String>, ListError> {
+pub fn expand_host_list(mut text: &str, limit: Limit) -> Result<Vec<String>, ListError> {
     let mut names = Vec::new();
     while !text.is_empty() {
         let (prefix, rest) = text.split_at(text.find([',', '[']).unwrap_or(text.len()));
@@ -133,7 +131,7 @@ pub(crate) fn expand_host_list(mut text: &str, limit: Limit) -> Result<Vec<Strin
 }
 
 /// The limit of a host list that is no part of a job.
-pub(crate) const HOSTS: Limit = Limit { max: 10_000, what: "names in a host list" };
+pub const HOSTS: Limit = Limit { max: 10_000, what: "names in a host list" };
 
 const HOST_NAME_BYTES: Limit = Limit { max: 255, what: "bytes in a host name" };
 

@@ -4,11 +4,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use super::ValueError;
-use crate::args::CommonArgs;
-use crate::print_status;
 
 /// Parses a duration: with units (`1h30m`, `10 min`), in Slurm's format (`1:30:00`, `1-00:00:00`), or as plain seconds.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, ValueError> {
+pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
     let parsed = match text.trim() {
         digits if is_number(digits) => digits.parse().ok().map(Duration::from_secs),
         clock if clock.contains(':') => parse_clock_format(clock),
@@ -34,7 +32,7 @@ fn parse_clock_format(text: &str) -> Option<Duration> {
 
 /// Parses a size into bytes: a plain integer, or a number with a unit, such as `4G`, `4GB`, `4 GiB` or `1.5g`. All
 /// units are powers of 1024.
-pub(crate) fn parse_byte_size(text: &str) -> Result<u64, ValueError> {
+pub fn parse_byte_size(text: &str) -> Result<u64, ValueError> {
     let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len()));
     let parsed = if unit.is_empty() {
         is_number(number).then(|| number.parse().ok()).flatten()
@@ -50,23 +48,14 @@ pub(crate) fn parse_byte_size(text: &str) -> Result<u64, ValueError> {
 /// A memory size from the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemorySize {
-    bytes: u64,
+    /// The size.
+    pub bytes: u64,
     has_unit: bool,
 }
 
 impl MemorySize {
-    pub(crate) fn bytes(self) -> u64 {
-        self.bytes
-    }
-
-    /// Returns the size in bytes, and prints a warning if the user probably forgot the unit.
-    pub(crate) fn bytes_with_warning(self, common: &CommonArgs) -> u64 {
-        self.missing_unit_warning().into_iter().for_each(|warning| print_status(common, &warning));
-        self.bytes
-    }
-
     /// Returns a warning if the size has no unit and is smaller than any real program.
-    fn missing_unit_warning(&self) -> Option<String> {
+    pub fn missing_unit_warning(&self) -> Option<String> {
         let MemorySize { bytes, has_unit } = self;
         let is_suspicious = !has_unit && (1..PLAUSIBLE_MEMORY_BYTES_MIN).contains(bytes);
         is_suspicious
@@ -82,39 +71,35 @@ impl FromStr for MemorySize {
     }
 }
 
-/// A time limit from the command line.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TimeLimit {
-    time: Duration,
-    has_unit: bool,
+pub(crate) fn memory_warning(text: &str) -> Option<String> {
+    text.parse::<MemorySize>().ok()?.missing_unit_warning()
 }
 
-impl TimeLimit {
-    /// Returns the time, and prints a warning if the user may mean minutes, as in Slurm.
-    pub(crate) fn time_with_warning(self, common: &CommonArgs) -> Duration {
-        let seconds = self.time.as_secs();
-        if !self.has_unit && seconds <= PLAUSIBLE_MINUTES_MAX {
-            print_status(
-                common,
-                &format!("the time limit is {seconds} seconds; for minutes, write {seconds}m"),
-            );
-        }
-        self.time
-    }
+/// Returns a warning if the user may mean minutes, as in Slurm.
+pub(crate) fn time_limit_warning(text: &str) -> Option<String> {
+    let seconds = text.trim().parse().ok().filter(|seconds: &u64| *seconds <= PLAUSIBLE_MINUTES_MAX)?;
+    Some(format!("the time limit is {seconds} seconds; for minutes, write {seconds}m"))
 }
 
-impl From<Duration> for TimeLimit {
-    fn from(time: Duration) -> TimeLimit {
-        TimeLimit { time, has_unit: true }
+pub(crate) fn parse_duration_with_unit(text: &str) -> Result<Duration, ValueError> {
+    if text.trim().parse::<u64>().is_ok() {
+        return Err(ValueError::DurationWithoutUnit(text.trim().to_owned()));
     }
+    parse_duration(text)
 }
 
-impl FromStr for TimeLimit {
-    type Err = ValueError;
+/// A time limit in milliseconds, or none.
+#[derive(Clone, Copy, Debug)]
+pub struct Limit(pub Option<u64>);
 
-    fn from_str(text: &str) -> Result<TimeLimit, ValueError> {
-        Ok(TimeLimit { time: parse_duration(text)?, has_unit: !is_number(text.trim()) })
-    }
+/// Parses a time limit, or `none`.
+pub fn parse_limit(text: &str) -> Result<Limit, ValueError> {
+    Ok(Limit((text != "none").then(|| parse_duration(text).map(to_ms)).transpose()?))
+}
+
+/// Converts a duration to milliseconds.
+pub fn to_ms(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn is_number(text: &str) -> bool {

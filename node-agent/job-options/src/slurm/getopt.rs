@@ -1,12 +1,12 @@
 //! Splits a command line as getopt_long(3) does, with abbreviations and groups of short options.
 //!
-//! The same rules apply to `#SBATCH` lines, and `homing submit --sbatch` must continue after an unknown option. clap can do
-//! neither.
+//! The same rules apply to `#SBATCH` lines, which a reader may want to continue after an unknown option. clap can do neither.
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
 
 use cluster::queue::limits::{self, Limit, LimitExceeded};
+use machine::exit::{ExitCode, Failure};
 
 /// Why an option cannot be applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,9 +24,16 @@ pub enum OptionError {
     Limit(#[from] LimitExceeded),
 }
 
+impl From<OptionError> for Failure {
+    fn from(error: OptionError) -> Failure {
+        Failure { code: ExitCode::Usage, what: error.to_string(), why: Vec::new(), next: None }
+    }
+}
+
 /// Why a list with ranges cannot be expanded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ListError {
+#[allow(missing_docs, reason = "the names document the variants")]
+pub enum ListError {
     Malformed,
     LargeArray,
     Limit(LimitExceeded),
@@ -40,7 +47,7 @@ impl From<LimitExceeded> for ListError {
 
 impl ListError {
     /// Returns the limit that is exceeded, or else the text for a malformed list.
-    pub(crate) fn describe(self, malformed: impl Into<String>) -> String {
+    pub fn describe(self, malformed: impl Into<String>) -> String {
         match self {
             ListError::Malformed => malformed.into(),
             ListError::LargeArray => cluster::queue::ArrayError::TooManyTasks.to_string(),
@@ -51,45 +58,52 @@ impl ListError {
 
 /// The options of a command, separated by spaces. Each is `LONG[:LETTER]`, followed by `=` if it needs a value, or by `?`
 /// if it can have one.
-pub(crate) type OptionTable = &'static str;
+pub type OptionTable = &'static str;
 
 /// An option on a command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Given {
+pub struct Given {
     /// The long name in the table.
-    pub(crate) name: &'static str,
+    pub name: &'static str,
     /// The name as the user has written it.
-    pub(crate) written: String,
-    pub(crate) value: Option<String>,
+    pub written: String,
+    /// Its value, if it has one.
+    pub value: Option<String>,
 }
 
 impl Given {
     /// Returns the option `name` with the value of a variable, unless that is unset or empty.
-    pub(crate) fn from_environment(variable: &str, name: &'static str) -> Option<Given> {
+    pub fn from_environment(variable: &str, name: &'static str) -> Option<Given> {
         let value = std::env::var(variable).ok().filter(|value| !value.is_empty())?;
         Some(Given { name, written: variable.to_owned(), value: Some(value) })
     }
 
     /// Returns the value, which must not be empty.
-    pub(crate) fn text(&self) -> Result<&str, OptionError> {
+    pub fn text(&self) -> Result<&str, OptionError> {
         self.value
             .as_deref()
             .filter(|text| !text.is_empty())
             .ok_or_else(|| self.invalid("the value is missing"))
     }
 
+    /// Like [`Given::text`], for a field that holds a copy.
+    pub(crate) fn string<T: for<'a> From<&'a str>>(&self) -> Result<Option<T>, OptionError> {
+        self.text().map(|text| Some(text.into()))
+    }
+
+    /// Returns the value unless it is empty, as it may be in a generated script.
+    pub(crate) fn any_text(&self) -> Result<Option<String>, OptionError> {
+        Ok(self.text().ok().map(str::to_owned))
+    }
+
     /// Converts the value. `expected` completes the sentence "it is not".
-    pub(crate) fn parse<T>(
-        &self,
-        expected: &str,
-        parse: impl FnOnce(&str) -> Option<T>,
-    ) -> Result<T, OptionError> {
+    pub fn parse<T>(&self, expected: &str, parse: impl FnOnce(&str) -> Option<T>) -> Result<T, OptionError> {
         let text = self.text()?;
         parse(text).ok_or_else(|| self.invalid(format!("`{text}` is not {expected}")))
     }
 
     /// Like [`Given::parse`], for a list with ranges.
-    pub(crate) fn expand<T>(
+    pub fn expand<T>(
         &self,
         expected: &str,
         expand: impl FnOnce(&str) -> Result<T, ListError>,
@@ -99,53 +113,60 @@ impl Given {
     }
 
     /// Checks a number that the value leads to.
-    pub(crate) fn check(&self, limit: Limit, count: usize) -> Result<(), OptionError> {
+    pub fn check(&self, limit: Limit, count: usize) -> Result<(), OptionError> {
         limit.check(count).map_err(|error| self.invalid(error))
     }
 
-    pub(crate) fn count(&self) -> Result<u32, OptionError> {
+    /// Returns the value as a number above 0.
+    pub fn count(&self) -> Result<u32, OptionError> {
         self.parse("a number above 0", |text| text.parse().ok().filter(|count| *count > 0))
     }
 
     /// Returns the items of a list that commas separate.
-    pub(crate) fn items(&self) -> Result<impl Iterator<Item = &str>, OptionError> {
+    pub fn items(&self) -> Result<impl Iterator<Item = &str>, OptionError> {
         let items = self.text()?.split(',').filter(|item| !item.is_empty());
         // An empty list would select everything.
         if items.clone().next().is_some() { Ok(items) } else { Err(self.invalid("the list is empty")) }
     }
 
-    pub(crate) fn invalid(&self, why: impl ToString) -> OptionError {
+    /// Returns the error for a malformed value.
+    pub fn invalid(&self, why: impl ToString) -> OptionError {
         OptionError::Invalid { option: self.written.clone(), why: why.to_string() }
     }
 
-    pub(crate) fn unsupported(&self, why: &'static str) -> OptionError {
+    /// Returns the error for a value that Slurm would accept.
+    pub fn unsupported(&self, why: &'static str) -> OptionError {
         OptionError::Unsupported { option: self.written.clone(), why }
     }
 }
 
 /// The words of a command line that have not been read yet.
 #[derive(Debug)]
-pub(crate) struct Arguments {
+pub struct Arguments {
     table: OptionTable,
     words: VecDeque<OsString>,
     options_read: usize,
 }
 
-#[derive(Clone, Copy)]
-struct Entry {
-    name: &'static str,
-    letter: Option<char>,
+/// One option of an [`OptionTable`].
+#[derive(Clone, Copy, Debug)]
+pub struct Entry {
+    /// The long name.
+    pub name: &'static str,
+    /// The short name.
+    pub letter: Option<char>,
     needs_value: bool,
     takes_value: bool,
 }
 
 impl Arguments {
-    pub(crate) fn new(table: OptionTable, words: impl IntoIterator<Item = OsString>) -> Arguments {
+    /// Prepares to read `words` as options of `table`.
+    pub fn new(table: OptionTable, words: impl IntoIterator<Item = OsString>) -> Arguments {
         Arguments { table, words: words.into_iter().collect(), options_read: 0 }
     }
 
     /// Returns the next option. Returns `None` at the end, at an operand, and at `--`.
-    pub(crate) fn next_option(&mut self) -> Option<Result<Given, OptionError>> {
+    pub fn next_option(&mut self) -> Option<Result<Given, OptionError>> {
         let word = self.words.pop_front_if(|word| is_option(word) && *word != "--")?;
         self.options_read += 1;
         if let Err(error) = limits::OPTIONS.check(self.options_read) {
@@ -159,19 +180,19 @@ impl Arguments {
     }
 
     /// Removes the next word, unless it is an option.
-    pub(crate) fn next_operand(&mut self) -> Option<String> {
+    pub fn next_operand(&mut self) -> Option<String> {
         let word = self.words.pop_front_if(|word| !is_option(word) || *word == "--")?;
         Some(word.to_string_lossy().into_owned())
     }
 
     /// Returns all remaining words, without a leading `--`.
-    pub(crate) fn into_rest(mut self) -> Vec<OsString> {
+    pub fn into_rest(mut self) -> Vec<OsString> {
         self.words.pop_front_if(|word| *word == "--");
         self.words.into()
     }
 
     /// Returns all options and all operands, which may be mixed.
-    pub(crate) fn split(mut self) -> Result<(Vec<Given>, Vec<String>), OptionError> {
+    pub fn split(mut self) -> Result<(Vec<Given>, Vec<String>), OptionError> {
         let (mut options, mut operands) = (Vec::new(), Vec::new());
         while !self.words.is_empty() {
             options.extend(self.next_option().transpose()?);
@@ -181,16 +202,16 @@ impl Arguments {
     }
 
     /// Like [`Arguments::split`], for a command without operands.
-    pub(crate) fn only_options(self) -> Result<Vec<Given>, OptionError> {
+    pub fn only_options(self) -> Result<Vec<Given>, OptionError> {
         let (options, operands) = self.split()?;
         operands.into_iter().next().map_or(Ok(options), |word| Err(OptionError::NotAnOption(word)))
     }
 
     fn long_option(&mut self, word: &str) -> Result<Given, OptionError> {
         let (written, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
-        let exact = self.entries().find(|entry| entry.name == &written[2..]);
+        let exact = entries(self.table).find(|entry| entry.name == &written[2..]);
         let candidates: Vec<_> =
-            self.entries().filter(|entry| entry.name.starts_with(&written[2..])).collect();
+            entries(self.table).filter(|entry| entry.name.starts_with(&written[2..])).collect();
         let entry = exact.or(candidates.first().copied().filter(|_| candidates.len() == 1));
         let entry = entry.ok_or_else(|| OptionError::Unknown(written.to_owned()))?;
         self.with_value(entry, written, value)
@@ -200,7 +221,7 @@ impl Arguments {
         let mut letters = word[1..].chars();
         let (letter, rest) = (letters.next(), letters.as_str());
         let written = &word[..word.len() - rest.len()];
-        let entry = self.entries().find(|entry| entry.letter == letter);
+        let entry = entries(self.table).find(|entry| entry.letter == letter);
         let entry = entry.ok_or_else(|| OptionError::Unknown(written.to_owned()))?;
         if !entry.takes_value && !rest.is_empty() {
             self.words.push_front(format!("-{rest}").into());
@@ -226,15 +247,16 @@ impl Arguments {
         }
         Ok(given)
     }
+}
 
-    fn entries(&self) -> impl Iterator<Item = Entry> + use<> {
-        self.table.split_whitespace().map(|text| {
-            let names = text.trim_end_matches(['=', '?']);
-            let (name, letter) = names.split_once(':').unwrap_or((names, ""));
-            let (needs_value, takes_value) = (text.ends_with('='), names.len() < text.len());
-            Entry { name, letter: letter.chars().next(), needs_value, takes_value }
-        })
-    }
+/// Iterates over the options of a table.
+pub fn entries(table: OptionTable) -> impl Iterator<Item = Entry> {
+    table.split_whitespace().map(|text| {
+        let names = text.trim_end_matches(['=', '?']);
+        let (name, letter) = names.split_once(':').unwrap_or((names, ""));
+        let (needs_value, takes_value) = (text.ends_with('='), names.len() < text.len());
+        Entry { name, letter: letter.chars().next(), needs_value, takes_value }
+    })
 }
 
 fn is_option(word: &OsString) -> bool {

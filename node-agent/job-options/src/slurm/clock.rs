@@ -31,7 +31,8 @@ pub fn parse(text: &str, now_unix_ms: u64, is_future: bool) -> Option<u64> {
     }
 }
 
-pub(crate) const EXAMPLES: &str = "a time such as now+1hour, 16:00 or 2027-03-01T16:00";
+/// Describes what [`parse`] accepts, for an error message.
+pub const EXAMPLES: &str = "a time such as now+1hour, 16:00 or 2027-03-01T16:00";
 
 /// Formats milliseconds since 1970 as `YYYY-MM-DDTHH:MM:SS`.
 #[must_use]
@@ -44,7 +45,7 @@ pub fn format(unix_ms: u64) -> String {
 }
 
 /// Formats milliseconds since 1970 as ctime(3) does, but with a day of two digits.
-pub(crate) fn format_with_names(unix_ms: u64) -> String {
+pub fn format_with_names(unix_ms: u64) -> String {
     let text = |time: OffsetDateTime| {
         let (weekday, month) = (time.weekday().to_string(), time.month().to_string());
         let (hour, minute, second) = time.to_hms();

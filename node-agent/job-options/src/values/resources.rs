@@ -5,7 +5,7 @@ use cluster::queue::{DEVICES_MAX, Devices, check_devices, check_resource_name};
 use super::ValueError;
 
 /// Parses a request for devices: `NAME=COUNT`.
-pub(crate) fn parse_resource_request(text: &str) -> Result<(String, u32), ValueError> {
+pub fn parse_resource_request(text: &str) -> Result<(String, u32), ValueError> {
     let malformed = || ValueError::ResourceRequest(text.to_owned());
     let (name, count) = text.split_once('=').ok_or_else(malformed)?;
     check_resource_name(name)?;
@@ -14,7 +14,7 @@ pub(crate) fn parse_resource_request(text: &str) -> Result<(String, u32), ValueE
 }
 
 /// Parses a node's devices of one resource: `NAME=COUNT`, which numbers them from 0, or `NAME=[ID,ID]`.
-pub(crate) fn parse_resource_offer(text: &str) -> Result<(String, Vec<String>), ValueError> {
+pub fn parse_resource_offer(text: &str) -> Result<(String, Vec<String>), ValueError> {
     let Some((name, list)) = text.strip_suffix(']').and_then(|text| text.split_once("=[")) else {
         let (name, count) = parse_resource_request(text).map_err(|error| match error {
             ValueError::ResourceRequest(text) => ValueError::ResourceOffer(text),

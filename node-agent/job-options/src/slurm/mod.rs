@@ -1,0 +1,108 @@
+//! Slurm's spelling of the options, and its syntax for command lines and values.
+
+pub mod clock;
+pub mod getopt;
+pub(crate) mod setters;
+pub mod values;
+
+use std::collections::BTreeMap;
+
+use cluster::queue::GPU_RESOURCE;
+
+use crate::{Draft, OPTIONS};
+use getopt::{Given, OptionError, OptionTable};
+
+pub(crate) type Setter = fn(&mut Draft, &Given) -> Result<(), OptionError>;
+
+/// One or more options of `sbatch` that are applied in the same way.
+#[derive(Debug)]
+pub struct Spelling {
+    /// Their names and letters.
+    pub entries: OptionTable,
+    /// The variable from which `sbatch` reads the first of them.
+    pub input_variable: Option<&'static str>,
+    pub(crate) echo_variable: Option<&'static str>,
+    pub(crate) set: Setter,
+}
+
+/// Iterates over the spellings of all options.
+pub fn spellings() -> impl Iterator<Item = &'static Spelling> {
+    OPTIONS.iter().flat_map(|option| &option.spellings)
+}
+
+impl Draft {
+    /// Creates a job with Slurm's defaults.
+    #[must_use]
+    pub fn for_slurm() -> Draft {
+        let mut job = Draft { inherits_all: true, ..Draft::default() };
+        job.spec.options.follows_slurm = true;
+        job
+    }
+
+    /// Applies an option of `sbatch` or `srun`, if it describes a job. Fails if its value is invalid or unsupported.
+    pub fn set_slurm(&mut self, given: &Given) -> Result<(), OptionError> {
+        let is_given = |table| getopt::entries(table).any(|entry| entry.name == given.name);
+        let Some(spelling) = spellings().find(|spelling| is_given(spelling.entries)) else { return Ok(()) };
+        (spelling.set)(self, given)?;
+        self.slurm.echoed.extend(spelling.echo_variable.zip(given.any_text()?));
+        Ok(())
+    }
+}
+
+/// The requests from which Slurm computes the size of a job.
+#[derive(Clone, Debug, Default)]
+pub struct SlurmRequest {
+    /// The number of cores for each of Slurm's tasks.
+    pub cpus_per_task: Option<u32>,
+    /// Whether the job takes all cores of a node.
+    pub is_exclusive: bool,
+    /// Variables that repeat the value of one option.
+    pub echoed: BTreeMap<&'static str, String>,
+    /// Warnings about what has no effect.
+    pub warnings: Vec<String>,
+    pub(crate) tasks: Option<u32>,
+    pub(crate) tasks_per_node: Option<u32>,
+    pub(crate) tasks_per_gpu: Option<u32>,
+    pub(crate) cpus_per_gpu: Option<u32>,
+    gpus: Option<u32>,
+    gpus_per_task: Option<u32>,
+    generic_resources: Vec<(String, u32)>,
+    memory_per_cpu_bytes: Option<u64>,
+    memory_per_gpu_bytes: Option<u64>,
+    /// The number of indices in all `--array` options so far.
+    array_indices: usize,
+}
+
+impl SlurmRequest {
+    /// Returns the number of Slurm's tasks, if the options give one.
+    #[must_use]
+    pub fn task_count(&self) -> Option<u32> {
+        let for_gpus = || Some(self.tasks_per_gpu?.saturating_mul(self.gpus.or(self.generic_gpus())?));
+        self.tasks.or(self.tasks_per_node).or_else(for_gpus)
+    }
+
+    /// Returns the number of GPUs of the whole job, if the options give one.
+    #[must_use]
+    pub fn gpus(&self) -> Option<u32> {
+        let for_tasks = self.gpus_per_task.map(|count| count.saturating_mul(self.task_count().unwrap_or(1)));
+        self.gpus.or(self.generic_gpus()).or(for_tasks)
+    }
+
+    pub(crate) fn cpus(&self) -> u32 {
+        let for_tasks = self.task_count().unwrap_or(1).saturating_mul(self.cpus_per_task.unwrap_or(1));
+        for_tasks.max(self.cpus_per_gpu.unwrap_or(0).saturating_mul(self.gpus().unwrap_or(0)))
+    }
+
+    pub(crate) fn memory_bytes(&self, cpus: u32) -> Option<u64> {
+        let times = |bytes: Option<u64>, count: u32| Some(bytes?.saturating_mul(count.max(1).into()));
+        times(self.memory_per_cpu_bytes, cpus).or(times(self.memory_per_gpu_bytes, self.gpus().unwrap_or(0)))
+    }
+
+    pub(crate) fn resources(&self) -> impl Iterator<Item = (String, u32)> {
+        self.generic_resources.iter().cloned().chain(self.gpus().map(|count| (GPU_RESOURCE.into(), count)))
+    }
+
+    fn generic_gpus(&self) -> Option<u32> {
+        self.generic_resources.iter().rfind(|(name, _)| name == GPU_RESOURCE).map(|(_, count)| *count)
+    }
+}
