@@ -1,7 +1,7 @@
 //! Waits and polls for input on file descriptors.
 
 use std::io;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::task::JoinHandle;
@@ -16,6 +16,15 @@ pub(super) fn watch_readable(
     ready: impl FnMut(&OwnedFd) -> DrainState + 'static,
 ) -> io::Result<JoinHandle<()>> {
     watch_with_backpressure(descriptor, async || {}, ready)
+}
+
+/// Calls `notify` whenever a signalfd has signals, which are discarded. Fails in the same cases as [`watch_readable`].
+pub(super) fn watch_signals(signalfd: &OwnedFd, notify: impl Fn() + 'static) -> io::Result<JoinHandle<()>> {
+    watch_readable(signalfd, move |fd| {
+        machine::sys::signal::drain_signalfd(fd.as_fd());
+        notify();
+        DrainState::Drained
+    })
 }
 
 /// Like [`watch_readable`], with backpressure: waits for `wait_for_space` before each call of `ready`, which may leave data

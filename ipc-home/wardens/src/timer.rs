@@ -3,13 +3,14 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use machine::sys::readiness::register_readable;
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
 use tokio::io::unix::AsyncFd;
+use tokio::sync::mpsc::UnboundedSender;
 
 /// A timerfd, or `None` if none could be created. Tokio's timer is used then.
 #[derive(Debug)]
@@ -46,10 +47,14 @@ impl Timer {
     }
 }
 
+/// Sends an event to a warden's loop at the given time.
+pub(super) async fn send_at<E>(due: Instant, event: E, events: UnboundedSender<E>) {
+    tokio::time::sleep_until(due.into()).await;
+    drop(events.send(event));
+}
+
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use super::*;
 
     #[tokio::test]

@@ -23,7 +23,6 @@ use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::Range;
-use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -53,6 +52,7 @@ pub(super) use waiting::{await_reply, timeout_unless_progressing};
 use super::memory::LayoutPlan;
 use crate::endpoints::{call_connection_options, rebind_if_ip_changed};
 use crate::point_store::PointWriter;
+use crate::settings::WardenSettings;
 
 /// A request to set up the mappings that a process needs before more of its pages can be written. Only the main thread
 /// may change mappings.
@@ -128,20 +128,20 @@ pub(super) struct PagesThreadHandle {
 }
 
 impl PagesThreadHandle {
-    /// Starts the thread and binds its socket. The main thread must serve the mapping requests from the returned
-    /// receiver.
+    /// Starts the thread and binds its socket. The calling thread gets its mapping requests, and must serve them.
     ///
     /// # Errors
     /// Fails if no UDP port is free.
     pub(super) fn start(
-        key: Arc<WardenKey>,
-        ip: IpAddr,
-        ports: RangeInclusive<u16>,
+        key: &Arc<WardenKey>,
+        settings: &WardenSettings,
         lease: Duration,
         progress: Arc<TransferProgress>,
-    ) -> io::Result<(PagesThreadHandle, mpsc::UnboundedReceiver<MappingSetupRequest>)> {
+        on_mapping_request: impl Fn(MappingSetupRequest) + 'static,
+    ) -> io::Result<PagesThreadHandle> {
+        let (key, ip, ports) = (Arc::clone(key), settings.ip, settings.udp_ports.clone());
         let (commands, mut inbox) = mpsc::unbounded_channel::<PagesCommand>();
-        let (request_sender, mapping_requests) = mpsc::unbounded_channel();
+        let (request_sender, mut mapping_requests) = mpsc::unbounded_channel();
         let (addr_sender, addr) = std::sync::mpsc::channel();
         let tracer = Tracer::on_this_thread();
         std::thread::Builder::new().name("pages".to_owned()).spawn(move || {
@@ -164,7 +164,12 @@ impl PagesThreadHandle {
         })?;
         let addr =
             addr.recv().map_err(|_| io::Error::other("the memory transfer thread did not start"))??;
-        Ok((PagesThreadHandle { commands, addr }, mapping_requests))
+        spawn_local(async move {
+            while let Some(request) = mapping_requests.recv().await {
+                on_mapping_request(request);
+            }
+        });
+        Ok(PagesThreadHandle { commands, addr })
     }
 
     /// Returns the address at which pages are received.

@@ -38,7 +38,7 @@ mod wakeup;
 pub use low_memory::usable_family_bytes;
 pub(super) use start::run;
 
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -75,7 +75,7 @@ use crate::describe;
 use crate::freezing::Purpose;
 use crate::memory::PageFetchReply;
 use crate::messages::{ToGuest, ToHome};
-use crate::readiness::{DrainState, watch_readable};
+use crate::readiness::watch_signals;
 use crate::streams::Frame;
 
 /// An input to the guest warden's event loop.
@@ -153,11 +153,7 @@ impl GuestWarden {
         events: EventSender,
         mut inbox: mpsc::UnboundedReceiver<Event>,
     ) -> Result<(), GuestError> {
-        watch_readable(self.waiter.event_signalfd(), move |fd| {
-            machine::sys::signal::drain_signalfd(fd.as_fd());
-            drop(events.send(Event::Sigchld));
-            DrainState::Drained
-        })?;
+        watch_signals(self.waiter.event_signalfd(), move || drop(events.send(Event::Sigchld)))?;
         // Spinning helps or hinders depending on whether the warden waits for home or for a body on its own core.
         let (mut spin_for_home, mut spin_for_body) =
             (AdaptiveSpin::default(), AdaptiveSpin::for_local_thread());

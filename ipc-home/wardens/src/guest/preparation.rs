@@ -121,16 +121,9 @@ impl FamilySetup {
         if self.cgroups.has_rival_limit() {
             return Err(StepError::MemoryHeldByConfined);
         }
-        let progress = Arc::default();
-        let ports = settings.udp_ports.clone();
-        let (bulk, mut mapping_requests) =
-            PagesThreadHandle::start(Arc::clone(key), settings.ip, ports, lease, Arc::clone(&progress))?;
-        let events = self.events.clone();
-        tokio::task::spawn_local(async move {
-            while let Some(mapping_request) = mapping_requests.recv().await {
-                drop(events.send(Event::MappingRequest(mapping_request)));
-            }
-        });
+        let (progress, events) = (Arc::default(), self.events.clone());
+        let forward = move |request| drop(events.send(Event::MappingRequest(request)));
+        let bulk = PagesThreadHandle::start(key, settings, lease, Arc::clone(&progress), forward)?;
         bulk.ignore_transfers_before(transfer);
         if is_point {
             bulk.remember_as_point(transfer);

@@ -3,9 +3,9 @@
 use std::time::Instant;
 
 use tokio::task::JoinSet;
-use tokio::time::sleep_until;
 
 use super::{Event, EventSender};
+use crate::timer::send_at;
 
 pub(super) struct Wakeup {
     events: EventSender,
@@ -21,12 +21,8 @@ impl Wakeup {
     /// Causes an [`Event::TimerExpired`] at this time or earlier.
     pub(super) fn request(&mut self, due: Instant) {
         if self.expiry.is_none_or(|set| due < set) {
-            let events = self.events.clone();
             (self.timer, self.expiry) = (JoinSet::new(), Some(due));
-            self.timer.spawn_local(async move {
-                sleep_until(due.into()).await;
-                drop(events.send(Event::TimerExpired));
-            });
+            self.timer.spawn_local(send_at(due, Event::TimerExpired, self.events.clone()));
         }
     }
 

@@ -1,15 +1,12 @@
 //! Serves the requests of agents. Those that take long are served one at a time.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use tokio::sync::mpsc::UnboundedSender;
-
-use super::HomeWarden;
 use super::adoption::AdoptionRequest;
-use super::error::MoveError;
-use crate::bulk::TransferStats;
-use crate::control::{FromWarden, GuestWardenEndpoint, Sharing, ToWarden};
+use super::moves::{Migration, MoveKind};
+use super::{HomeWarden, MoveError};
+use crate::control::{FromWarden, Sharing, ToWarden};
 use crate::control_socket::{ActivityWatcher, AgentConnection, AgentRequest};
 use crate::describe;
 
@@ -42,39 +39,43 @@ impl Agents {
 impl HomeWarden {
     /// Handles an agent's request. Long-running requests are queued, or refused during a migration.
     pub(super) fn on_agent_request(&mut self, agent_request: AgentRequest) {
-        let reply = match &agent_request.request {
+        let AgentRequest { request, replies } = &agent_request;
+        // Ignore the error if the agent has disconnected.
+        let reply = |message| drop(replies.send(message));
+        match request {
             ToWarden::Prepare
             | ToWarden::PrepareAlone
             | ToWarden::Requirements { .. }
             | ToWarden::Move { .. }
             | ToWarden::Recall => {
-                if !self.is_migrating() {
-                    return self.agents.queued_requests.push_back(agent_request);
+                if self.current_move.is_migrating() {
+                    return reply(self.failure_reply(MoveError::MigrationInProgress));
                 }
-                self.failure_reply(MoveError::MigrationInProgress)
+                return self.agents.queued_requests.push_back(agent_request);
             }
             ToWarden::Watch => {
-                self.agents.activity_watcher.replace(agent_request.replies.clone());
-                FromWarden::Status(self.status())
+                self.agents.activity_watcher.replace(replies.clone());
+                return reply(self.status());
             }
-            ToWarden::SharerLost { reason } => self.on_sharer_lost(reason),
-            ToWarden::Linger(lingers) => self.set_lingering(*lingers),
+            ToWarden::SharerLost { reason } => {
+                let is_held = self.loss.on_sharer_lost(
+                    reason.clone(),
+                    self.is_given_up(),
+                    &mut self.family,
+                    &self.guests,
+                );
+                return reply(if is_held { FromWarden::Held } else { self.status() });
+            }
+            ToWarden::Linger(lingers) => {
+                self.adoptions.set_lingering(*lingers);
+                if *lingers && !self.adoptions.is_warm(self.stay(), &mut self.family) {
+                    return reply(FromWarden::Refused(vec!["the family adopts no processes".into()]));
+                }
+                return reply(self.status());
+            }
             ToWarden::Adopt { process, epoch } => {
-                return self.on_adoption_request(AdoptionRequest::new(
-                    *process,
-                    *epoch,
-                    agent_request.replies,
-                ));
+                return self.on_adoption_request(AdoptionRequest::new(*process, *epoch, replies.clone()));
             }
-            request => self.apply_agent_update(request),
-        };
-        // Ignore the error if the agent has disconnected.
-        let _ = agent_request.replies.send(reply);
-    }
-
-    /// Applies a notification or setting from an agent, and returns the warden's status.
-    fn apply_agent_update(&mut self, update: &ToWarden) -> FromWarden {
-        match update {
             ToWarden::PeerGone { key } => self.guests.on_guest_killed(*key),
             ToWarden::NodeGone { node } => self.guests.on_node_restarted(node),
             ToWarden::NodeAt { node, ip } => self.guests.on_node_address(node, *ip),
@@ -83,89 +84,78 @@ impl HomeWarden {
                 self.guard_private_mappings();
             }
             ToWarden::Status
-            | ToWarden::Watch
             | ToWarden::Partners
             | ToWarden::Traffic
             | ToWarden::CheckMemory
-            | ToWarden::MustLeave
-            | ToWarden::Linger(_)
-            | ToWarden::Adopt { .. }
-            | ToWarden::SharerLost { .. }
-            | ToWarden::Prepare
-            | ToWarden::PrepareAlone
-            | ToWarden::Requirements { .. }
-            | ToWarden::Move { .. }
-            | ToWarden::Recall => {}
+            | ToWarden::MustLeave => {}
         }
         // No event follows the unmapping of shared memory.
         self.family.update_sharer_record();
-        FromWarden::Status(self.status())
+        reply(self.status());
     }
 
     /// Serves the oldest of the agents' queued requests, and sends the reply.
     pub(super) async fn serve_next_request(&mut self) {
         let Some(AgentRequest { request, replies }) = self.agents.queued_requests.pop_front() else { return };
-        let (is_home, epoch) = (!self.handoff_state.is_away(), self.handoff_state.placement().epoch());
+        let (is_home, epoch) = (!self.handoff.is_away(), self.handoff.placement().epoch());
         let reply = match request {
             // The family came home by itself while the request was in flight.
             ToWarden::Recall if is_home && self.auto_recall.was_return_automatic(&self.context, epoch) => {
-                let nothing_sent = TransferStats::default();
-                FromWarden::Moved(self.move_report(None, Instant::now(), Duration::ZERO, nothing_sent))
+                let (nothing_sent, home) = (Migration::default(), &self.context.settings.node_name);
+                nothing_sent.into_report(home, epoch, Instant::now()).map(FromWarden::Moved)
             }
-            ToWarden::Recall if is_home => self.failure_reply(MoveError::AlreadyHome),
+            ToWarden::Recall if is_home => Err(MoveError::AlreadyHome),
             ToWarden::Recall
                 if self.family.deputy.as_ref().is_some_and(|deputy| deputy.policy.is_confined()) =>
             {
-                FromWarden::Refused(vec![describe(MoveError::ConfinedCannotReturn).into()])
+                Ok(FromWarden::Refused(vec![describe(MoveError::ConfinedCannotReturn).into()]))
             }
             ToWarden::Prepare | ToWarden::PrepareAlone | ToWarden::Recall
                 if let Some(reason) = self.probe_current_guest().await =>
             {
-                FromWarden::Refused(vec![reason.into()])
+                Ok(FromWarden::Refused(vec![reason.into()]))
             }
-            ToWarden::Recall => self.serve_move(None, Sharing::Together, &replies).await,
+            ToWarden::Recall => {
+                let _reporter = self.transfers.report_progress(&replies);
+                self.migrate_family(MoveKind::ToHome, None, Sharing::Together).await.map(FromWarden::Moved)
+            }
             ToWarden::Move { node, accept, sharing, is_automatic } => {
                 let was_automatic = std::mem::replace(&mut self.family.was_moved_automatically, is_automatic);
                 self.guard_private_mappings();
-                let reply = self.serve_move(Some((&node, accept)), sharing, &replies).await;
-                if !matches!(reply, FromWarden::Moved(_)) {
+                let _reporter = self.transfers.report_progress(&replies);
+                let moved = self.migrate_family(MoveKind::ToGuest, Some((&node, accept)), sharing).await;
+                if moved.is_err() {
                     self.family.was_moved_automatically = was_automatic;
                 }
+                let reply = moved.map_or_else(|error| self.failure_reply(error), FromWarden::Moved);
                 self.guard_private_mappings();
-                reply
+                Ok(reply)
             }
-            ToWarden::Prepare => self.serve_prepare(Sharing::Together, &replies).await,
-            ToWarden::PrepareAlone => self.serve_prepare(Sharing::Alone, &replies).await,
+            ToWarden::Prepare | ToWarden::PrepareAlone => {
+                let sharing =
+                    if matches!(request, ToWarden::Prepare) { Sharing::Together } else { Sharing::Alone };
+                let _reporter = self.transfers.report_progress(&replies);
+                Ok(self.family.make_offer(self.handoff.placement().issued_epoch_max().next(), sharing).await)
+            }
             ToWarden::Requirements { with_rseq } => {
-                FromWarden::Requirements(self.family.kernel_requirements(with_rseq))
+                Ok(FromWarden::Requirements(self.family.kernel_requirements(with_rseq)))
             }
-            update => self.apply_agent_update(&update),
+            // No other request is queued.
+            _ => Ok(self.status()),
         };
         // Ignore the error if the agent has disconnected.
-        let _ = replies.send(reply);
+        let _ = replies.send(reply.unwrap_or_else(|error| self.failure_reply(error)));
     }
 
-    /// Inspects the family for a migration, and reports the progress to the agent meanwhile.
-    async fn serve_prepare(&mut self, sharing: Sharing, replies: &UnboundedSender<FromWarden>) -> FromWarden {
-        let _reporter = self.transfers.report_progress(replies);
-        self.family.make_offer(self.handoff_state.placement().issued_epoch_max().next(), sharing).await
-    }
-
-    /// Migrates the family to a guest, or home if `to` is `None`, and reports the progress to the agent meanwhile.
-    async fn serve_move(
-        &mut self,
-        to: Option<(&str, GuestWardenEndpoint)>,
-        sharing: Sharing,
-        replies: &UnboundedSender<FromWarden>,
-    ) -> FromWarden {
-        let _reporter = self.transfers.report_progress(replies);
-        match self.migrate_family(to, sharing).await {
-            Ok(report) => FromWarden::Moved(report),
-            Err(error @ (MoveError::WallClockSkew(_) | MoveError::UnsuitableGuest(_))) => {
-                FromWarden::Refused(vec![describe(error).into()])
-            }
-            Err(error) => self.failure_reply(error),
+    /// Probes the family's guest warden. Returns an explanation for the user if it does not respond.
+    async fn probe_current_guest(&mut self) -> Option<String> {
+        let guest = self.current_guest()?;
+        let (incarnation, answer) = (guest.incarnation, self.guests.probe(guest, &self.transfers));
+        let is_gone = |home: &mut HomeWarden| (!home.handoff.is_active_guest(incarnation)).then_some(false);
+        if self.run_until(async { answer.await.is_ok() }, is_gone).await {
+            return None;
         }
+        Some(self.guests.get(incarnation)?.explain_silence(self.recovery.has_point()))
     }
 }
 

@@ -1,16 +1,18 @@
-//! The home warden's event loop and its idle timer.
+//! The home warden's event loop, its idle timer, and the waits that are built on it.
 
 use std::pin::{Pin, pin};
+use std::time::Duration;
 
+use handoff::{HandoffRequest, Incarnation};
 use ipc_home::deputy::PARKED_TO_IDLE_DELAY;
 use machine::spin::AdaptiveSpin;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep_until, timeout_at};
 
-use super::HomeWarden;
-use super::error::MoveError;
-use super::events::Event;
-use crate::bulk::{TransferError, await_reply};
+use super::guests::replies::PRECOPY_TIMEOUT;
+use super::{Event, HomeWarden, MoveError, MoveResult};
+use crate::bulk::{PendingReply, await_reply};
+use crate::messages::ToHome;
 
 pub(super) type EventSender = mpsc::UnboundedSender<Event>;
 
@@ -100,17 +102,80 @@ impl HomeWarden {
     /// Returns the error of `work`, or an error if the operation was cancelled.
     pub(super) async fn run_unless_cancelled<T>(
         &mut self,
-        work: impl Future<Output = Result<T, MoveError>>,
-    ) -> Result<T, MoveError> {
-        self.run_until(work, |home| home.is_cancelled().then(|| Err(MoveError::GuestGone))).await
+        work: impl Future<Output = MoveResult<T>>,
+    ) -> MoveResult<T> {
+        self.run_until(work, |home| {
+            home.current_move.is_cancelled(&home.handoff).then(|| Err(MoveError::GuestGone))
+        })
+        .await
     }
 
     /// Waits for a reply from the memory transfer thread, handling other events in the meantime.
-    pub(super) async fn wait_for_transfer<T>(
-        &mut self,
-        reply: oneshot::Receiver<Result<T, TransferError>>,
-    ) -> Result<T, MoveError> {
+    pub(super) async fn wait_for_transfer<T>(&mut self, reply: PendingReply<T>) -> MoveResult<T> {
         self.run_unless_cancelled(async { await_reply(reply).await.map_err(MoveError::from) }).await
+    }
+
+    /// Waits for a guest warden's reply to a request, handling other events in the meantime.
+    pub(super) async fn wait_for_reply(
+        &mut self,
+        guest: Incarnation,
+        request: HandoffRequest,
+    ) -> MoveResult<ToHome> {
+        let is_copy = matches!(request, HandoffRequest::Copy(_));
+        let limit = if is_copy { PRECOPY_TIMEOUT } else { self.current_move.step_timeout(&self.family) };
+        let match_reply = |message: &ToHome| match message {
+            _ if !request.is_answered_by(message.handoff_reply()?) => None,
+            ToHome::Failed { reason, .. } => Some(Err(MoveError::GuestFailed(reason.clone()))),
+            _ => Some(Ok(message.clone())),
+        };
+        self.wait_for_message(guest, limit, match_reply).await
+    }
+
+    /// Waits for a matching message from a guest warden. The timeout restarts whenever memory is transferred, up to
+    /// [`PRECOPY_TIMEOUT`].
+    pub(super) async fn wait_for_message<T>(
+        &mut self,
+        guest: Incarnation,
+        limit: Duration,
+        matcher: impl Fn(&ToHome) -> Option<MoveResult<T>>,
+    ) -> MoveResult<T> {
+        let is_futile = |home: &HomeWarden| {
+            home.current_move.is_cancelled(&home.handoff) || !home.handoff.is_active_guest(guest)
+        };
+        let is_over =
+            |home: &HomeWarden| home.guests.replies.has_matching(guest, &matcher) || is_futile(home);
+        let read_progress = |home: &HomeWarden| {
+            let report_count = home.guests.get(guest).map(|guest| guest.progress_report_count);
+            (home.transfers.progress().snapshot().bytes, report_count)
+        };
+        let check = |home: &mut HomeWarden| {
+            let reply = home.guests.replies.take_matching(guest, &matcher);
+            let outcome = reply.or_else(|| is_futile(home).then(|| Err(MoveError::GuestGone)));
+            (outcome.is_some() || home.execs.has_waiting()).then_some(outcome)
+        };
+        let began = Instant::now();
+        let (mut deadline, mut progress) = (began + limit, read_progress(self));
+        loop {
+            let next_poll = deadline.min(Instant::now() + PROGRESS_POLL_INTERVAL);
+            match self.run_until_deadline(next_poll, check).await {
+                Some(Some(outcome)) => return outcome,
+                // A guest that was asked to stop first waits for the programs that its family is starting.
+                Some(None) => self.send_new_programs(is_over).await,
+                None if read_progress(self) != progress => {
+                    progress = read_progress(self);
+                    deadline = (Instant::now() + limit).min(began + PRECOPY_TIMEOUT);
+                    if began.elapsed() >= PRECOPY_TIMEOUT {
+                        return Err(MoveError::CopyTimeout);
+                    }
+                }
+                None if Instant::now() < deadline => {}
+                None => {
+                    let states = self.family.deputy.as_ref().map(|deputy| deputy.threads.describe());
+                    tracing::warn!(?states, "timed out waiting for the guest warden");
+                    return Err(MoveError::NoAnswer(limit));
+                }
+            }
+        }
     }
 
     /// Returns the next event. While waiting, it puts shadow threads without work into the idle state.
@@ -150,10 +215,11 @@ impl HomeWarden {
     }
 }
 
+/// Interval between checks for memory transfer progress.
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[tokio::test]

@@ -7,15 +7,15 @@ use handoff::Incarnation;
 use handoff::decide::HomeEvent;
 use handoff::lease::LinkHealth;
 use handoff::point_schedule::FamilySize;
-use ipc_home::deputy::{Attachable, Deputy, Effect, files};
+use ipc_home::deputy::{Attachable, Deputy, Effect, FileLeases, Starvation};
 use ipc_home::protocol::{FromBody, ToBody};
 use machine::pid::LocalPid;
 
-use super::HomeWarden;
 use super::calls::{CallHandlingFlags, StreamId};
 use super::channels::ChannelEvent;
-use super::family::loss::LossCause;
-use super::guests::Guest;
+use super::family::loss::{LossCause, check_for_truncation};
+use super::recall::MEMORY_NEED;
+use super::{Guest, HomeWarden};
 use crate::backlog::BacklogReservation;
 use crate::bulk::MappingSetupRequest;
 use crate::control::RecallCause;
@@ -80,7 +80,7 @@ impl HomeWarden {
             Event::WaitStatusReady => self.family.collect_wait_statuses(),
             Event::AgentConnection(change) => self.agents.on_connection(change),
             Event::StreamOpened(id, outbox) => {
-                self.calls.attach_stream(id, outbox, &mut self.guests, &self.handoff_state, &mut self.family)
+                self.calls.attach_stream(id, outbox, &mut self.guests, &self.handoff, &mut self.family)
             }
             Event::FromBody(stream, frame) => {
                 self.calls.forwarded_bytes += frame.1.len() as u64;
@@ -89,17 +89,22 @@ impl HomeWarden {
                 }
                 self.on_call(stream, frame);
             }
-            Event::FetchFilePages(request, replies, _charge) => self.on_page_fetch(request, &replies),
-            Event::FilePromisesChanged => {
-                self.guests.connected.values_mut().for_each(Guest::send_file_updates)
+            Event::FetchFilePages(request, replies, _charge) => {
+                if let Some((mut reply, data)) =
+                    self.family.read_pages(request, &self.execs, &mut self.auto_recall)
+                {
+                    reply.has_mapped_file_changed = self.check_mapped_files();
+                    replies.send(reply, data.into());
+                }
             }
+            Event::FilePromisesChanged => self.guests.iter_mut().for_each(Guest::send_file_updates),
             Event::FromGuest(guest, Some((message, _charge))) => self.on_guest_message(guest, message),
             Event::FromGuest(incarnation, None) => {
                 self.offloads.on_guest_gone(incarnation, &self.guests);
-                self.handoff_state.decide(HomeEvent::GuestGone(incarnation));
+                self.handoff.decide(HomeEvent::GuestGone(incarnation));
             }
             Event::DirectChannel(event) => {
-                let target = self.guest_for_offloads();
+                let target = self.settled_guest().filter(|_| self.family.may_offload());
                 self.offloads.on_event(event, target, &self.guests, &self.execs)
             }
             Event::LinkState(guest, health) => {
@@ -108,24 +113,32 @@ impl HomeWarden {
                     self.agents.activity_watcher.notify();
                 }
                 self.guests.on_link_state(guest, health, &self.transfers);
-                self.check_guest_silence();
-                self.give_up_silent_guest_if_covered();
+                if let Some(guest) = self.guests.holding_family(&self.handoff) {
+                    let placement = self.handoff.placement();
+                    if !placement.is_lost() && self.silent_guest.update(guest, &self.family, &self.recovery) {
+                        self.guests.declare_gone(guest.incarnation);
+                    }
+                    if placement.destination().is_none()
+                        && self.recovery.should_give_up(guest, &mut self.family)
+                    {
+                        self.guests.declare_gone(guest.incarnation);
+                    }
+                }
             }
             Event::MappingRequest(request) => {
-                let is_coming_home = self.handoff_state.is_coming_home();
+                let is_coming_home = self.handoff.is_coming_home();
                 self.staging.set_up_mappings(request, is_coming_home, &mut self.family, &self.execs);
             }
-            Event::FileLeaseBreak => self.on_possible_file_writer(),
-            Event::SharedMemoryOpen => {
-                self.family.on_shm_open(self.handoff_state.is_away(), &mut self.auto_recall)
-            }
+            Event::FileLeaseBreak if self.family.has_new_file_writer() => self.on_mapped_file_write(),
+            Event::FileLeaseBreak => {}
+            Event::SharedMemoryOpen => self.family.on_shm_open(self.handoff.is_away(), &mut self.auto_recall),
             // A migration and the last exit make their own checks, at times when no content arrives.
-            Event::TruncationTimer if self.current_move.is_some() || self.last_exit.has_begun => {}
+            Event::TruncationTimer if self.current_move.is_active() || self.last_exit.has_begun() => {}
             Event::TruncationTimer => {
                 self.check_mapped_files();
-                drop(self.check_for_truncation(false));
+                drop(check_for_truncation(false, &mut self.family, &self.guests, &self.handoff));
             }
-            Event::RetryRecall(cause) if self.handoff_state.is_away() => {
+            Event::RetryRecall(cause) if self.handoff.is_away() => {
                 self.auto_recall.request(cause, &self.family)
             }
             // The family has already come home for another reason.
@@ -138,31 +151,9 @@ impl HomeWarden {
         self.rescale_backlog_limits();
         self.update_recovery();
         // A family at home is never watched, because the agent's connection would keep this warden from exiting.
-        if !is_routine || self.current_move.is_some() || !self.handoff_state.is_away() {
+        if !is_routine || self.current_move.is_active() || !self.handoff.is_away() {
             self.agents.activity_watcher.notify();
             self.guests.iter().for_each(|guest| guest.link.on_activity());
-        }
-    }
-
-    /// Sends a guest the pages of mapped files that it has requested, if the process belongs to the family.
-    fn on_page_fetch(&mut self, request: PageFetchRequest, replies: &Outbox<PageFetchReply>) {
-        let PageFetchRequest { pid, pages, describe } = request;
-        let (local_pid, start) = (pid.to_local_at_home(), pages.start);
-        let is_member = self.family.deputy.as_ref().is_some_and(|deputy| deputy.is_alive(local_pid))
-            || self.execs.contains(local_pid)
-            || files::is_traced_by_warden(local_pid);
-        if !is_member {
-            return tracing::debug!(?pid, start, "ignoring a page fetch for a process outside the family");
-        }
-        match files::read_mapped_pages(local_pid, pages, describe, self.family.page_source()) {
-            Ok((data, contents)) => {
-                let has_mapped_file_changed = self.check_mapped_files();
-                replies.send(PageFetchReply { pid, start, contents, has_mapped_file_changed }, data.into())
-            }
-            Err(error) => {
-                tracing::error!(?pid, start, %error, "cannot read a page of a mapped file");
-                self.family.on_unreadable_page(local_pid, &mut self.auto_recall);
-            }
         }
     }
 
@@ -170,40 +161,40 @@ impl HomeWarden {
     /// that awaits them.
     fn on_guest_message(&mut self, incarnation: Incarnation, message: ToHome) {
         let is_current = self.current_incarnation() == Some(incarnation);
+        let is_moving = self.current_move.is_active();
         match message {
             ToHome::ComeHome { what } if is_current => {
                 self.auto_recall.request(RecallCause::Need(what), &self.family)
             }
             ToHome::Released(objects) if is_current => self.family.shared_memory().close_objects(&objects),
-            ToHome::Trips(trips) if is_current => self.on_trip_summary(trips),
-            ToHome::LowOnMemory { bytes } if is_current => self.recall_for_memory(bytes),
+            ToHome::Trips(trips) if is_current => {
+                self.latest_trips.on_summary(trips, is_moving, &self.family, &mut self.auto_recall)
+            }
+            ToHome::LowOnMemory { bytes } if is_current => {
+                if !self.auto_recall.is_pending()
+                    && !is_moving
+                    && !self.pause_if_reserved_away(MEMORY_NEED, true)
+                {
+                    self.auto_recall.request_for_memory(bytes, &self.family);
+                }
+            }
             ToHome::Measured { bytes, cpu_time, has_shared_memory } if is_current => {
-                self.on_family_measured(FamilySize { bytes, cpu_time }, has_shared_memory)
+                self.recovery.on_measured(FamilySize { bytes, cpu_time }, has_shared_memory, &self.family)
             }
             ToHome::ComeHome { .. }
             | ToHome::LowOnMemory { .. }
             | ToHome::Released(_)
             | ToHome::Trips(_)
             | ToHome::Measured { .. } => {}
-            ToHome::LookUpFile(lookup) => {
-                if let (Some(guest), Some(deputy)) = (self.guests.get_mut(incarnation), &self.family.deputy)
-                    && is_current
-                {
-                    guest.file_promises.look_up(lookup, deputy);
-                }
-            }
-            ToHome::FileCacheOff => {
+            ToHome::LookUpFile(_) | ToHome::FileCacheOff | ToHome::ReleaseFiles(_) => {
                 if let Some(guest) = self.guests.get_mut(incarnation) {
-                    guest.file_promises.mode = file_cache::Mode::Off;
-                }
-            }
-            ToHome::ReleaseFiles(files) => {
-                if let Some(guest) = self.guests.get_mut(incarnation) {
-                    guest.file_promises.release(files);
+                    guest
+                        .file_promises
+                        .on_guest_message(message, self.family.deputy.as_ref().filter(|_| is_current));
                 }
             }
             ToHome::Killed(kill) => {
-                self.guests.last_killed = Some((incarnation, kill));
+                self.guests.record_kill(incarnation, kill);
                 // This is not queued, because the guest's next reply may describe a family without processes.
                 self.handle(Event::FromGuest(incarnation, None));
             }
@@ -212,14 +203,13 @@ impl HomeWarden {
             ToHome::RequestChannel(descriptor) => {
                 let pid = LocalPid::new(descriptor.pid);
                 if self.family.deputy.as_ref().is_some_and(|deputy| deputy.is_alive(pid)) {
-                    let target = self.guest_for_offloads();
+                    let target = self.settled_guest().filter(|_| self.family.may_offload());
                     self.offloads.on_request(descriptor, target);
                 }
             }
             ToHome::DirectChannel(channel, report) => {
                 self.offloads.on_guest_report(incarnation, channel, report, &self.guests)
             }
-
             ToHome::Progress(progress) => {
                 if is_current {
                     self.transfers.on_source_progress(progress);
@@ -228,7 +218,6 @@ impl HomeWarden {
                     guest.progress_report_count += 1;
                 }
             }
-
             ToHome::Ping => self.guests.answer_probe(incarnation),
             ToHome::AskClocks(query_id) => {
                 failpoints::trigger_if_set("home", "ask clocks");
@@ -243,7 +232,7 @@ impl HomeWarden {
             }
             reply => {
                 let is_awaited =
-                    self.handoff_state.is_active_guest(incarnation) && self.execs.may_expect_reply(&reply);
+                    self.handoff.is_active_guest(incarnation) && self.execs.may_expect_reply(&reply);
                 self.guests.replies.push(incarnation, reply, is_awaited);
             }
         }
@@ -259,7 +248,7 @@ impl HomeWarden {
     ) {
         self.calls.forwarded_bytes += tail.len() as u64;
         self.inbox.has_replied = true;
-        if let Some(target) = self.guests.call_reply_target_mut(&self.handoff_state) {
+        if let Some(target) = self.guests.call_reply_target_mut(&self.handoff) {
             if let (Some(attachable), Some(deputy)) = (attachable, &mut self.family.deputy)
                 && target.call_streams.contains_key(&tid)
             {
@@ -268,7 +257,7 @@ impl HomeWarden {
             target.announce_withdrawals(tid, &message);
         }
         let has_mapped_file_changed = self.check_mapped_files();
-        let target = self.guests.call_reply_target(&self.handoff_state);
+        let target = self.guests.call_reply_target(&self.handoff);
         if has_mapped_file_changed {
             self.calls.send_to_thread(target, tid, ToBody::MappedFileChanged, Bytes::new());
         }
@@ -291,13 +280,14 @@ impl HomeWarden {
                     // The staging mappings were part of the old program's memory.
                     self.staging.remove_process(pid);
                     self.calls.mark_streams_stale(pid);
-                    self.on_exec(pid, task);
+                    self.execs.add(pid, task, self.current_move.is_active(), &mut self.family);
+                    self.adoptions.gate.retire(pid.get());
                     self.family.release_file_leases();
                     self.check_mapped_files();
                 }
                 Effect::StopAfterExec { pid, event } => self.execs.on_stop(pid, event),
                 Effect::FileOpened(tid, descriptor) => {
-                    let target = self.guests.call_reply_target(&self.handoff_state);
+                    let target = self.guests.call_reply_target(&self.handoff);
                     for channel in self.offloads.fall_back_for_descriptor(descriptor, &self.guests) {
                         self.calls.send_to_thread(target, tid, ToBody::Reopened(channel), Bytes::new());
                     }
@@ -305,10 +295,15 @@ impl HomeWarden {
                 Effect::FileMapped { pid } => {
                     self.family.update_sharer_record();
                     self.family.watch_shm_opens();
-                    if self.current_move.is_none() && self.family.shared_memory().needs_garbage_collection() {
-                        self.family.release_unopenable_shm(self.guests.holding_family(&self.handoff_state));
+                    if !self.current_move.is_active()
+                        && self.family.shared_memory().needs_garbage_collection()
+                    {
+                        self.family.release_unopenable_shm(self.guests.holding_family(&self.handoff));
                     }
-                    self.lease_new_files(pid);
+                    // A confined family may have mapped dconf's flag file, and no other that has a writer.
+                    if !self.family.file_leases().monitor_new_mappings(pid) && self.family.may_come_home() {
+                        self.on_mapped_file_write();
+                    }
                 }
                 Effect::RecallForFork { pid } => {
                     self.auto_recall.request(RecallCause::Fork(pid.get()), &self.family)
@@ -316,9 +311,18 @@ impl HomeWarden {
                 Effect::RecallForExec => self
                     .auto_recall
                     .request(RecallCause::Need("execve of shared memory".into()), &self.family),
-                Effect::Starved(starvation) => self.on_starvation(starvation),
-                Effect::OutOfDescriptors => self.give_up_family(LossCause::OutOfDescriptors),
-                Effect::LateFailure { pid, call, errno } => self.on_late_failure(pid, &call, errno),
+                Effect::Starved(_) if self.family.may_come_home() => {
+                    let need = "signals that are faster than a round trip";
+                    self.auto_recall.request(RecallCause::Need(need.into()), &self.family)
+                }
+                Effect::Starved(Starvation::Hopeless) => self.loss.give_up(LossCause::Starved, &self.guests),
+                Effect::OutOfDescriptors => self.loss.give_up(LossCause::OutOfDescriptors, &self.guests),
+                Effect::LateFailure { pid, call, errno } => self.loss.on_late_failure(
+                    (pid, &call, errno),
+                    self.is_given_up(),
+                    &mut self.family,
+                    &self.guests,
+                ),
                 Effect::ThreadExited { tid } => {
                     self.adoptions.gate.retire(tid.get());
                     self.calls.on_thread_exit(tid, &mut self.guests)
@@ -328,7 +332,7 @@ impl HomeWarden {
                     self.calls.on_thread_exit(tid, &mut self.guests);
                     self.on_process_exit(tid);
                 }
-                Effect::OtherTraceeExited { .. } => {}
+                Effect::Starved(_) | Effect::OtherTraceeExited { .. } => {}
             }
         }
     }
@@ -337,37 +341,46 @@ impl HomeWarden {
     fn on_process_exit(&mut self, pid: LocalPid) {
         if self.execs.contains(pid) {
             self.execs.remove(pid, &mut self.guests.replies);
-            self.calls.deferred_from_body.retain(|(stream, _)| stream.tid != pid);
+            self.calls.drop_deferred_of(pid);
         }
         self.staging.remove_process(pid);
         self.last_exit.on_process_reaped(pid);
-        self.update_joining_leases();
+        self.execs.update_joining_leases(&mut self.family);
         self.family.update_sharer_record();
-        self.check_vacancy();
+        if self.family.has_exited() && self.execs.members_in_flight().next().is_none() {
+            self.adoptions.on_family_empty(self.stay(), &mut self.family);
+        }
         self.check_mapped_files();
-        self.calls.exited_pids.push(pid);
-        self.calls.kill_exited_bodies(self.guests.where_family_runs(&self.handoff_state));
+        self.calls.on_process_exit(pid, self.guests.where_family_runs(&self.handoff));
     }
 
     fn on_call(&mut self, stream: StreamId, frame: Frame<FromBody>) {
-        let Some(frame) = self.hold_last_exit(stream, frame) else { return };
+        if matches!(frame.0, FromBody::ProcessExit(_) | FromBody::ProcessKilled(_))
+            && !self.current_move.is_migrating()
+            && self.current_incarnation() == Some(stream.guest)
+            && self.last_exit.on_body_exit(stream.tid, &mut self.family, &self.execs)
+        {
+            self.last_exit.hold(stream, frame);
+            // A point would wait for this exit.
+            return self.current_move.abandon_point();
+        }
         let pid = self.family.deputy.as_ref().and_then(|deputy| deputy.threads.process_of(stream.tid));
         self.adoptions.meter.count_message(pid, matches!(frame.0, FromBody::Call { .. }));
         let conditions = CallHandlingFlags {
             // After a failed recall a fork no longer waits for one, since it also works at the guest.
             recalls_on_fork: self.family.detaches_new_processes && !self.auto_recall.has_failed(),
             is_balanced: self.family.is_balanced(),
-            expects_new_threads: self.execs.contains(stream.tid) || self.current_move.is_some(),
+            expects_new_threads: self.execs.contains(stream.tid) || self.current_move.is_active(),
         };
         let guest = self.guests.get_mut(stream.guest);
         let held_file =
             guest.and_then(|guest| guest.file_promises.on_body_message(pid?, stream.tid, &frame.0));
-        self.calls.on_call(stream, (frame, held_file), conditions, &mut self.handoff_state, &mut self.family);
+        self.calls.on_call(stream, (frame, held_file), conditions, &mut self.handoff, &mut self.family);
     }
 
     /// Handles the messages from body threads that were held back until home accepted their body as the valid one.
     pub(super) fn replay_deferred_calls(&mut self) {
-        for (stream, frame) in std::mem::take(&mut self.calls.deferred_from_body) {
+        for (stream, frame) in self.calls.take_deferred() {
             self.on_call(stream, frame);
         }
         self.family.collect_wait_statuses();
@@ -376,24 +389,71 @@ impl HomeWarden {
 
     /// Scales the memory that each guest warden's queued messages may take to the family's thread count.
     fn rescale_backlog_limits(&self) {
-        let threads = match (&self.family.deputy, &self.current_move) {
-            (Some(deputy), _) => deputy.threads.count(),
-            (None, Some(moving)) => moving.image.processes.iter().map(|process| process.threads.len()).sum(),
-            (None, None) => return,
+        let threads = match &self.family.deputy {
+            Some(deputy) => deputy.threads.count(),
+            None if self.current_move.is_active() => self.current_move.image().threads().count(),
+            None => return,
         };
         self.guests.iter().for_each(|guest| guest.backlog.set_limit_for_threads(threads));
     }
 
-    /// Returns whether the family is at home and no migration is in progress.
-    pub(super) fn is_settled_at_home(&self) -> bool {
-        !self.handoff_state.is_away() && self.current_move.is_none()
+    /// Returns the guest that has the family, unless that is lost or is being handed off.
+    fn settled_guest(&self) -> Option<Incarnation> {
+        let is_settled = !self.current_move.is_active() && !self.handoff.placement().is_lost();
+        self.current_incarnation().filter(|_| is_settled)
     }
 
-    /// Returns the guest to which the family's pipes and sockets may be offloaded now. Confined families are excluded,
-    /// because home must see all their calls, and so are those with mapped data files, because it must see all their input.
-    fn guest_for_offloads(&mut self) -> Option<Incarnation> {
-        let is_settled = self.current_move.is_none() && !self.handoff_state.placement().is_lost();
-        let is_eligible = self.family.may_come_home() && !self.family.maps_changeable_data();
-        self.current_incarnation().filter(|_| is_settled && is_eligible)
+    /// Returns whether a mapped file may have changed. Call it after producing anything that could reveal such a change to the
+    /// program, and before sending it. If it returns true, a notice must come first on that stream. The control stream has one.
+    pub(super) fn check_mapped_files(&mut self) -> bool {
+        if self.offloads.is_in_use() && self.family.maps_changeable_data() {
+            self.offloads.start_fallbacks(&self.guests);
+        }
+        self.offloads.limit_to_family(self.family.shared_memory().has_sentinels(), &self.guests);
+        let leases = self.family.file_leases();
+        if !leases.is_outdated() && leases.may_have_been_written() && self.family.has_new_file_writer() {
+            self.on_mapped_file_write();
+        }
+        if !self.family.file_leases().is_outdated() {
+            // The return that follows finds out whether a truncation has destroyed the family's writes.
+            let deputy = self.family.deputy.as_mut().filter(|_| !self.last_exit.has_begun());
+            if deputy.is_some_and(|deputy| deputy.suspects_truncation(self.handoff.is_coming_home()))
+                || self.family.shared_memory().has_outdated_copy()
+            {
+                self.on_mapped_file_write();
+            }
+        }
+        let is_outdated = self.family.file_leases().is_outdated();
+        // The guest cannot hold such a child.
+        if is_outdated && self.family.deputy.as_ref().is_some_and(Deputy::has_vfork_child_with_input) {
+            self.loss.give_up(LossCause::VforkChildOutdated, &self.guests);
+        }
+        is_outdated
+    }
+
+    /// Call this after each change of whether the family is balanced, and after a departure, during which that can change too.
+    pub(super) fn guard_private_mappings(&mut self) {
+        let Some(is_unguarded) = self.family.guard_private_mappings() else { return };
+        if is_unguarded {
+            self.on_mapped_file_write();
+        }
+        self.check_mapped_files();
+    }
+
+    /// Handles a write, or an imminent write, to a file that the program has mapped. A confined family is given up, because it
+    /// can run neither at its guest nor at home.
+    pub(super) fn on_mapped_file_write(&mut self) {
+        if !self.handoff.is_away() && !self.current_move.is_active() {
+            *self.family.file_leases() = FileLeases::default();
+            return;
+        }
+        self.family.file_leases().mark_outdated();
+        self.guests.iter().for_each(|guest| guest.send(ToGuest::MappedFileChanged));
+        if self.family.may_come_home() {
+            self.auto_recall
+                .request(RecallCause::Need("a mapped file that others write".into()), &self.family);
+        } else {
+            self.loss.give_up(LossCause::MappedFileWritten, &self.guests);
+        }
     }
 }

@@ -1,17 +1,22 @@
 //! The home warden, which supervises the deputies of one family and is the only source of its epochs.
 //!
-//! [`HomeWarden`] connects parts that own their state. A part never runs the event loop or calls back into the warden;
-//! it takes the other parts that it needs as arguments.
+//! [`HomeWarden`] connects parts that own their state. A part never runs the event loop or calls back into the warden. It
+//! borrows the other parts that it needs, and returns an outcome for the warden to pass on. The warden's own methods
+//! dispatch an event and its consequences ([`events`], [`agent_requests`]), wait for something ([`tasks`], [`event_loop`]) or
+//! build a [`status`].
 //!
 //! # Calling order
 //!
 //! 1. `serve` runs one task at a time, in the order of [`schedule::choose_action`]: it sends new programs, recovers or
-//!    ends a lost family, recalls the family, serves an agent's request, or takes a recovery point.
-//! 2. A task waits in `run_until`, the only event loop. Any state may have changed when that returns.
+//!    ends a lost family, finishes the last exit, recalls the family, serves an agent's request, or takes a recovery point.
+//! 2. A task waits in `run_until`, the only event loop. Any state may have changed when that returns, so no borrow of a
+//!    part lasts across it. A task that waits for a guest also sends new programs meanwhile.
 //! 3. `handle` passes each event to its part without waiting. It then calls `apply_deputy_effects`, which must follow
-//!    everything that drives the deputies, and `rescale_backlog_limits`.
-//! 4. An event that affects the placement goes to [`HandoffState::decide`], which only queues actions. `run_handoff`
-//!    performs them in order, and calls `replay_deferred_calls` once it is known which body is valid.
+//!    everything that drives the deputies, `rescale_backlog_limits` and `update_recovery`.
+//! 4. `check_mapped_files` precedes each reply, signal or page that goes to a body.
+//! 5. An event that affects the placement goes to [`HandoffState::decide`], which only queues actions. `run_handoff`
+//!    performs them in order, each step between [`Migration::begin_step`] and [`Migration::end_step`].
+//!    `replay_deferred_calls` follows once it is known which body is valid.
 
 mod adoption;
 mod agent_requests;
@@ -30,36 +35,36 @@ mod recall;
 mod recovery;
 mod schedule;
 mod status;
+mod tasks;
 
 use std::future::pending;
 use std::io::Write;
-use std::os::fd::AsFd;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use handoff::Incarnation;
-use ipc_home::deputy::Deputy;
 use machine::config::home_warden_file;
 use machine::pid::LocalPid;
 use machine::procfs;
 use machine::time_namespace::ClockOffsets;
-use migration::process::tracee::Waiter;
+use migration::process::tracee::{STOP_TIMEOUT, Waiter};
+use tokio::time::Instant;
 use transport::ProcessId;
 use transport::endpoint::WardenEndpoint;
 use transport::identity::WardenKey;
-use transport::text::Text;
 
 use self::adoption::Adoptions;
 use self::agent_requests::Agents;
 use self::calls::CallStreams;
 use self::channels::OffloadedEnds;
-use self::error::HomeError;
-use self::event_loop::Inbox;
+use self::error::{HomeError, MoveError};
+use self::event_loop::{EventSender, Inbox};
 use self::events::Event;
 use self::exec::PendingExecs;
 use self::family::Family;
 use self::family::last_exit::LastExit;
+use self::family::loss::Loss;
 use self::guests::silence::SilentGuestWait;
 use self::guests::{Guest, Guests};
 use self::identity::WardenContext;
@@ -73,16 +78,18 @@ use self::recovery::Recovery;
 use self::schedule::NextAction;
 use crate::control_socket::listen;
 use crate::endpoints::home_connection_options;
-use crate::readiness::{DrainState, watch_readable};
+use crate::readiness::watch_signals;
 use crate::settings::WardenSettings;
+
+type MoveResult<T = ()> = Result<T, MoveError>;
 
 struct HomeWarden {
     context: Rc<WardenContext>,
     inbox: Inbox,
-    handoff_state: HandoffState,
+    handoff: HandoffState,
     guests: Guests,
     family: Family,
-    current_move: Option<Migration>,
+    current_move: Migration,
     transfers: Transfers,
     staging: StagingMappings,
     calls: CallStreams,
@@ -94,9 +101,8 @@ struct HomeWarden {
     latest_trips: LatestTrips,
     agents: Agents,
     offloads: OffloadedEnds,
-    silent_guest: Option<SilentGuestWait>,
-    /// Why the family must exit, if it shares memory with another that was lost.
-    lost_sharer: Option<Text>,
+    silent_guest: SilentGuestWait,
+    loss: Loss,
 }
 
 /// Runs the home warden until the family has exited, or is back at home with no agent connected.
@@ -141,10 +147,10 @@ pub(super) async fn run(pid: LocalPid, settings: &WardenSettings) -> Result<(), 
     });
     let mut warden = HomeWarden {
         inbox,
-        handoff_state: HandoffState::load(&settings.control_socket),
+        handoff: HandoffState::load(&settings.control_socket),
         guests: Guests::new(endpoint, settings.lease, events.clone()),
         family: Family::new(Rc::clone(&context), waiter, events.clone()),
-        current_move: None,
+        current_move: Migration::default(),
         transfers: Transfers::new(Rc::clone(&context), events.clone()),
         staging: StagingMappings::default(),
         calls: CallStreams::default(),
@@ -155,8 +161,8 @@ pub(super) async fn run(pid: LocalPid, settings: &WardenSettings) -> Result<(), 
         recovery: Recovery::default(),
         latest_trips: LatestTrips::default(),
         agents: Agents::default(),
-        silent_guest: None,
-        lost_sharer: None,
+        silent_guest: SilentGuestWait::default(),
+        loss: Loss::default(),
         offloads: OffloadedEnds::new(Rc::clone(&context), events),
         context,
     };
@@ -169,10 +175,8 @@ pub(super) async fn run(pid: LocalPid, settings: &WardenSettings) -> Result<(), 
 impl HomeWarden {
     async fn serve(&mut self) -> Result<(), HomeError> {
         let children = self.inbox.sender.clone();
-        watch_readable(self.family.waiter.event_signalfd(), move |fd| {
-            machine::sys::signal::drain_signalfd(fd.as_fd());
-            drop(children.send(Event::WaitStatusReady));
-            DrainState::Drained
+        watch_signals(self.family.waiter.event_signalfd(), move || {
+            drop(children.send(Event::WaitStatusReady))
         })?;
         self.family.watch_file_lease_breaks()?;
         if let Err(error) = self.offloads.listen() {
@@ -187,11 +191,12 @@ impl HomeWarden {
                 NextAction::FinishLastExit => self.finish_last_exit().await,
                 NextAction::Recall => self.perform_recall().await,
                 NextAction::TerminateFamily => {
-                    self.release_loading_programs().await;
-                    if self.recover().await {
-                        continue;
-                    }
-                    let error = self.terminate_family().await;
+                    // The programs that are loading their libraries can continue at home.
+                    let are_loaded = |home: &mut HomeWarden| (!home.execs.is_loading()).then_some(());
+                    self.run_until_deadline(Instant::now() + STOP_TIMEOUT, are_loaded).await;
+                    self.send_new_programs(|_| false).await;
+                    let Err(not_recovered) = self.recover().await else { continue };
+                    let error = self.terminate_family(not_recovered).await;
                     self.family.record_sharers(&[]);
                     self.family.close_shared_memory();
                     self.shut_down_channels().await;
@@ -199,20 +204,22 @@ impl HomeWarden {
                 }
                 NextAction::ServeRequest => self.serve_next_request().await,
                 NextAction::TakePoint => self.take_point().await,
-                NextAction::Exit if let Some(deadline) = self.linger_deadline() => {
-                    self.linger(deadline).await
-                }
+                NextAction::Exit if self.linger().await => {}
                 NextAction::Exit => {
                     self.adoptions.gate.close();
                     // An empty family whose guest is lost has nobody to dismiss.
-                    let is_lost = self.handoff_state.placement().is_lost();
+                    let is_lost = self.handoff.placement().is_lost();
                     self.family.update_sharer_record();
                     self.shut_down_channels().await;
                     if let Some(incarnation) = self.current_incarnation()
                         && !is_lost
                     {
-                        self.fetch_surviving_shared_memory(incarnation).await;
-                        self.guests.dismiss(incarnation, self.handoff_state.placement().issued_epoch_max());
+                        if self.last_exit.failure().is_none() {
+                            // A failure has been reported to the job and its run.
+                            let _ = self.fetch_shared_memory(incarnation, true).await;
+                        }
+                        self.family.close_shared_memory();
+                        self.guests.dismiss(incarnation, self.handoff.placement().issued_epoch_max());
                     }
                     return Ok(());
                 }
@@ -222,11 +229,16 @@ impl HomeWarden {
 
     /// Returns the guest warden that has the body, or `None` if the family is at home.
     fn current_guest(&self) -> Option<&Guest> {
-        self.guests.holding_family(&self.handoff_state)
+        self.guests.holding_family(&self.handoff)
     }
 
     fn current_incarnation(&self) -> Option<Incarnation> {
         self.current_guest().map(|guest| guest.incarnation)
+    }
+
+    /// Returns whether the family is lost, and no migration could still roll that back.
+    fn is_given_up(&self) -> bool {
+        self.handoff.placement().is_lost() && !self.current_move.is_active()
     }
 
     /// Returns what the warden should do next, such as a recall or an agent's request, or `None` if it should keep
@@ -234,14 +246,14 @@ impl HomeWarden {
     fn next_action(&self) -> Option<NextAction> {
         schedule::choose_action(schedule::WardenState {
             has_pending_exec: self.execs.has_waiting(),
-            is_lost: self.handoff_state.placement().is_lost(),
+            is_lost: self.handoff.placement().is_lost(),
             is_last_exit_held: self.last_exit.is_held(),
-            needs_recall: self.auto_recall.is_pending() && !self.last_exit.has_begun,
+            needs_recall: self.auto_recall.is_pending() && !self.last_exit.has_begun(),
             has_agent_requests: !self.agents.queued_requests.is_empty(),
-            is_point_due: self.is_point_due(),
+            is_point_due: self.recovery.is_point_due(),
             is_away: self.current_guest().is_some(),
-            is_vacant: self.adoptions.vacant_since.is_some(),
-            has_family_exited: self.family.deputy.as_ref().is_some_and(Deputy::is_empty),
+            is_vacant: self.adoptions.is_vacant(),
+            has_family_exited: self.family.has_exited(),
             // An agent that has just connected may still be in the inbox, uncounted.
             agents_disconnected: self.agents.have_all_disconnected() && self.inbox.is_empty(),
         })

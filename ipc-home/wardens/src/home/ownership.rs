@@ -10,7 +10,7 @@ use handoff::placement::{CallVerdict, Placement};
 use handoff::{HandoffRequest, Incarnation, Location, decide};
 use transport::Epoch;
 
-use super::error::MoveError;
+use super::{MoveError, MoveResult};
 use crate::failpoints;
 use crate::files::{EPOCH_FILE_EXTENSION, write_atomically};
 
@@ -18,7 +18,7 @@ use crate::files::{EPOCH_FILE_EXTENSION, write_atomically};
 pub(super) struct HandoffState {
     state_machine: decide::HomeMachine,
     /// Actions from the placement state machine that have not been performed yet.
-    pub(super) pending_actions: VecDeque<HomeAction>,
+    pending_actions: VecDeque<HomeAction>,
     control_socket: PathBuf,
     /// The epoch of the last migration that was committed, as recorded in the epoch file.
     committed_epoch: Epoch,
@@ -65,6 +65,10 @@ impl HandoffState {
         self.pending_actions.extend(actions);
     }
 
+    pub(super) fn next_action(&mut self) -> Option<HomeAction> {
+        self.pending_actions.pop_front()
+    }
+
     /// Returns the epoch by which agents know the family's stay. Recovery points do not change it.
     pub(super) fn epoch_of_stay(&self) -> Epoch {
         self.epoch_before_points.filter(|_| self.is_away()).unwrap_or(self.placement().epoch())
@@ -97,15 +101,14 @@ impl HandoffState {
     }
 
     /// Records that every epoch up to this one may be in use, so that a later warden does not grant them again.
-    pub(super) fn reserve_epochs(&mut self, up_to: Epoch) -> Result<(), MoveError> {
-        self.write_epoch_file(self.committed_epoch, up_to)
-            .map_err(|source| MoveError::EpochFile { control_socket: self.control_socket.clone(), source })?;
+    pub(super) fn reserve_epochs(&mut self, up_to: Epoch) -> MoveResult {
+        self.write_epoch_file(self.committed_epoch, up_to).map_err(|source| self.file_error(source))?;
         failpoints::trigger_if_set("home", "recorded");
         Ok(())
     }
 
     /// Makes home the location of a lost family that it has restored, in a new epoch.
-    pub(super) fn commit_recovery(&mut self) -> Result<(), MoveError> {
+    pub(super) fn commit_recovery(&mut self) -> MoveResult {
         // The next migration must not find the report of the loss.
         self.pending_actions.clear();
         for action in self.state_machine.step(HomeEvent::PointRestored) {
@@ -116,10 +119,7 @@ impl HandoffState {
                 } else {
                     HomeEvent::EpochNotRecorded
                 });
-                return written.map_err(|source| MoveError::EpochFile {
-                    control_socket: self.control_socket.clone(),
-                    source,
-                });
+                return written.map_err(|source| self.file_error(source));
             }
         }
         Err(MoveError::StepFailed)
@@ -128,6 +128,10 @@ impl HandoffState {
     /// Writes the committed epoch to the epoch file. Safety does not depend on this number.
     pub(super) fn record_commit(&mut self, epoch: Epoch) -> io::Result<()> {
         self.write_epoch_file(epoch, self.highest_epoch)
+    }
+
+    fn file_error(&self, source: io::Error) -> MoveError {
+        MoveError::EpochFile { control_socket: self.control_socket.clone(), source }
     }
 
     fn write_epoch_file(&mut self, committed: Epoch, highest: Epoch) -> io::Result<()> {

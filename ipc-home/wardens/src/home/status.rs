@@ -1,24 +1,24 @@
 //! Builds the status reports and failure messages for the agent.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 
 use ipc_home::deputy::{Deputy, RemoteAccessCount};
 use machine::pid::LocalPid;
 use machine::procfs;
 
-use super::HomeWarden;
-use super::error::MoveError;
-use crate::bulk::TransferStats;
-use crate::control::{FromWarden, HomeSharedUsage, MoveReport, ProcessStatus, WardenRole, WardenStatus};
+use super::{HomeWarden, MoveError};
+use crate::control::{FromWarden, HomeSharedUsage, ProcessStatus, WardenRole, WardenStatus};
 use crate::describe;
 
 impl HomeWarden {
     /// Builds the reply for a failed request.
     pub(super) fn failure_reply(&self, error: MoveError) -> FromWarden {
+        if matches!(error, MoveError::WallClockSkew(_) | MoveError::UnsuitableGuest(_)) {
+            return FromWarden::Refused(vec![describe(error).into()]);
+        }
         let pid = self.family.representative_pid();
         // If the body is lost, the deputies at home are about to exit.
-        let still_runs = describe_exit(pid).is_none() && !self.handoff_state.placement().is_lost();
+        let still_runs = describe_exit(pid).is_none() && !self.handoff.placement().is_lost();
         FromWarden::Failed {
             still_runs,
             is_obstacle: still_runs && error.is_lasting_obstacle(),
@@ -26,25 +26,28 @@ impl HomeWarden {
         }
     }
 
-    pub(super) fn status(&self) -> WardenStatus {
+    pub(super) fn status(&self) -> FromWarden {
         let home_name = &self.context.settings.node_name;
         let pids: BTreeSet<_> =
             self.family.pids().into_iter().chain(self.execs.members_in_flight()).collect();
-        WardenStatus {
+        let mut refused_calls = self.guests.refused_calls.total();
+        let denied_at_home = self.family.deputy.iter().flat_map(|deputy| deputy.policy.denied_calls());
+        refused_calls.extend(denied_at_home.map(|(name, count)| (name.to_owned(), count)));
+        FromWarden::Status(WardenStatus {
             pid: std::process::id(),
             key: self.context.key.hash(),
             role: WardenRole::Home,
             process: self.context.first_process,
             home_name: home_name.clone(),
             at: self.current_guest().map_or(home_name, |guest| &guest.node).clone(),
-            epoch: self.handoff_state.epoch_of_stay(),
-            moving: self.is_migrating(),
+            epoch: self.handoff.epoch_of_stay(),
+            moving: self.current_move.is_migrating(),
             recovery: self.recovery.status(),
             processes: pids.into_iter().map(process_status).collect(),
-            calls: self.family.deputy.as_ref().map_or(0, |deputy| deputy.counts.executed),
+            calls: self.family.executed_calls(),
             call_bytes: self.calls.forwarded_bytes,
-            effects: self.family.effectful_calls_since_move(),
-            refused_calls: self.refused_calls(),
+            effects: self.family.effectful_calls().saturating_sub(self.family.effectful_calls_at_move),
+            refused_calls,
             remote_access_percent: self.latest_trips.percent(),
             cached_calls: self.calls.cached_calls,
             file_cache_off: self
@@ -52,7 +55,7 @@ impl HomeWarden {
                 .and_then(|guest| guest.file_promises.why_off(self.family.deputy.as_ref()))
                 .map(|reason| reason.as_str().into()),
             is_in_contact: self.current_guest().map(|guest| guest.link.is_in_contact()),
-            guest_silence: self.guest_silence(),
+            guest_silence: self.current_guest().and_then(|guest| guest.silence(&self.recovery)),
             home_shared: self
                 .family
                 .deputy
@@ -60,37 +63,7 @@ impl HomeWarden {
                 .flat_map(Deputy::remote_access_counts)
                 .map(home_shared_usage)
                 .collect(),
-        }
-    }
-
-    /// Returns the calls refused by guests as unsupported, and those refused at home because the family is confined.
-    fn refused_calls(&self) -> Vec<(String, u64)> {
-        let at_home = self.family.deputy.iter().flat_map(|deputy| deputy.policy.denied_calls());
-        let mut counts = self.guests.refused_calls.total();
-        counts.extend(at_home.map(|(name, count)| (name.to_owned(), count)));
-        counts
-    }
-
-    /// Builds the report of a completed migration to the node `guest`, or home if that is `None`.
-    pub(super) fn move_report(
-        &self,
-        guest: Option<&str>,
-        started: Instant,
-        pause: Duration,
-        sent: TransferStats,
-    ) -> MoveReport {
-        let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        MoveReport {
-            epoch: self.handoff_state.placement().epoch(),
-            at: guest.unwrap_or(&self.context.settings.node_name).to_owned(),
-            bytes_sent: sent.wire_bytes,
-            bytes_resident: sent.raw_bytes,
-            rounds: sent.rounds,
-            dirty_rate: sent.dirty_rate,
-            pause_us: micros(pause),
-            total_us: micros(started.elapsed()),
-            ..MoveReport::default()
-        }
+        })
     }
 }
 

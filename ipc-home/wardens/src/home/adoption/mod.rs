@@ -8,14 +8,22 @@ mod request;
 use std::time::Duration;
 
 use handoff::adoption::AdoptionGate;
-use ipc_home::deputy::Deputy;
 use tokio::time::Instant;
+use transport::Epoch;
 
 use self::meter::AdoptionMeter;
 pub(super) use self::request::AdoptionRequest;
-use super::HomeWarden;
-use super::schedule::NextAction;
-use crate::control::{AdoptionOutcome, FromWarden};
+use super::Family;
+use crate::control::AdoptionOutcome;
+
+/// The family's stay at its guest, as far as adoptions depend on it.
+#[derive(Clone, Copy)]
+pub(super) struct Stay {
+    pub(super) epoch: Epoch,
+    pub(super) is_in_contact: bool,
+    /// Whether the family is migrating, exiting or lost, or needs to come home.
+    pub(super) is_ending: bool,
+}
 
 /// The family's readiness to adopt, and the processes that it has adopted.
 #[derive(Default)]
@@ -25,7 +33,9 @@ pub(super) struct Adoptions {
     /// When the agent first asked the family to linger at this guest, unless it has withdrawn that.
     warm_since: Option<Instant>,
     /// When the last process exited, while the family waits for another.
-    pub(super) vacant_since: Option<Instant>,
+    vacant_since: Option<Instant>,
+    /// The requests that wait for the end of a recovery point.
+    deferred: Vec<AdoptionRequest>,
 }
 
 impl Adoptions {
@@ -34,54 +44,59 @@ impl Adoptions {
         self.warm_since = None;
         self.meter.end_all(if is_recall { AdoptionOutcome::Recalled } else { AdoptionOutcome::Inconclusive });
     }
-}
 
-impl HomeWarden {
     /// Serves [`ToWarden::Linger`](crate::control::ToWarden::Linger).
-    pub(super) fn set_lingering(&mut self, lingers: bool) -> FromWarden {
-        self.adoptions.warm_since = lingers.then(|| self.adoptions.warm_since.unwrap_or_else(Instant::now));
-        if lingers && !self.is_warm() {
-            return FromWarden::Refused(vec!["the family adopts no processes".into()]);
-        }
-        FromWarden::Status(self.status())
+    pub(super) fn set_lingering(&mut self, lingers: bool) {
+        self.warm_since = lingers.then(|| self.warm_since.unwrap_or_else(Instant::now));
     }
 
     /// Returns whether the family runs at a guest and can adopt processes there.
-    pub(super) fn is_warm(&mut self) -> bool {
-        self.adoptions.warm_since.is_some_and(|since| since.elapsed() < WARM_TIME_MAX)
-            && self.adoptions.gate.is_open()
-            && !self.is_migrating()
-            && !self.handoff_state.placement().is_lost()
-            && !self.auto_recall.is_pending()
-            && !self.auto_recall.has_failed()
-            && !self.last_exit.has_begun
-            && self.lost_sharer.is_none()
-            && self.family.may_adopt()
+    pub(super) fn is_warm(&self, stay: Stay, family: &mut Family) -> bool {
+        self.warm_since.is_some_and(|since| since.elapsed() < WARM_TIME_MAX)
+            && self.gate.is_open()
+            && !stay.is_ending
+            && family.may_adopt()
     }
 
-    /// Starts to linger if a warm family has no process left. From then on its loss concerns no run or job.
-    pub(super) fn check_vacancy(&mut self) {
-        let is_empty = self.family.deputy.as_ref().is_some_and(Deputy::is_empty)
-            && self.execs.members_in_flight().next().is_none();
-        if is_empty && self.adoptions.vacant_since.is_none() && self.is_warm() {
-            self.adoptions.vacant_since = Some(Instant::now());
-            self.family.record_sharers(&[]);
+    /// Starts to linger if the family, which has no process left, is warm. From then on its loss concerns no run or job.
+    pub(super) fn on_family_empty(&mut self, stay: Stay, family: &mut Family) {
+        if !self.is_vacant() && self.is_warm(stay, family) {
+            self.vacant_since = Some(Instant::now());
+            family.record_sharers(&[]);
         }
     }
 
-    /// Returns until when an empty family waits for another process, or `None` if the warden must exit.
-    pub(super) fn linger_deadline(&mut self) -> Option<Instant> {
-        let deadline = self.adoptions.vacant_since? + LINGER_TIME;
-        (Instant::now() < deadline && self.agents.queued_requests.is_empty() && self.is_warm())
-            .then_some(deadline)
+    pub(super) fn is_vacant(&self) -> bool {
+        self.vacant_since.is_some()
     }
 
-    /// Waits until an empty family is asked to adopt a process, or must end.
-    pub(super) async fn linger(&mut self, deadline: Instant) {
-        let is_over = |home: &mut HomeWarden| {
-            home.next_action() != Some(NextAction::Exit) || home.linger_deadline().is_none()
-        };
-        self.run_until_deadline(deadline, |home| is_over(home).then_some(())).await;
+    pub(super) fn end_vacancy(&mut self) {
+        self.vacant_since = None;
+    }
+
+    /// Returns until when an empty family waits for another process, or `None` if the warden must exit.
+    pub(super) fn linger_deadline(&self, stay: Stay, family: &mut Family) -> Option<Instant> {
+        let deadline = self.vacant_since? + LINGER_TIME;
+        (Instant::now() < deadline && self.is_warm(stay, family)).then_some(deadline)
+    }
+
+    pub(super) fn defer(&mut self, request: AdoptionRequest) {
+        self.deferred.push(request);
+    }
+
+    pub(super) fn take_deferred(&mut self) -> Vec<AdoptionRequest> {
+        std::mem::take(&mut self.deferred)
+    }
+
+    /// Answers a request whose process has been sent. After a failure the family adopts no more.
+    pub(super) fn on_settled(&mut self, request: AdoptionRequest, is_adopted: bool, family: &mut Family) {
+        if is_adopted {
+            family.update_sharer_record();
+            self.meter.start(request);
+        } else {
+            self.gate.close();
+            request.end(AdoptionOutcome::FamilyClosed);
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::path::Path;
 
 use bytes::Bytes;
-use file_cache::{DescriptorChange, FileId, HeldDescriptor, Lookup, Mode, Promiser, Update, Want};
+use file_cache::{DescriptorChange, HeldDescriptor, Mode, Promiser, Update, Want};
 use ipc_home::channels::protocol::ProcessFd;
 use ipc_home::deputy::{Attachable, Deputy};
 use ipc_home::protocol::{Attachments, FromBody, ToBody};
@@ -14,15 +14,13 @@ use machine::sys::lease;
 use tokio::sync::mpsc;
 
 use super::sole_holder::{HolderSearch, has_lock};
-use crate::home::event_loop::EventSender;
-use crate::home::events::Event;
-use crate::home::guests::Guest;
-use crate::messages::ToGuest;
+use crate::home::{Event, EventSender, Guest};
+use crate::messages::{ToGuest, ToHome};
 
 /// The promises to one guest warden. They are kept up to date for as long as it could run the family.
 pub(in crate::home) struct FilePromises {
     /// The guest can turn the cache off too.
-    pub(crate) mode: Mode,
+    mode: Mode,
     promiser: Promiser,
     /// Number of the last withdrawal that was announced on each thread's stream.
     announced: HashMap<LocalPid, u64>,
@@ -53,18 +51,21 @@ impl FilePromises {
         }
     }
 
-    /// Starts a lookup, unless the family gets no promises.
-    pub(crate) fn look_up(&mut self, lookup: Lookup, deputy: &Deputy) {
-        if self.mode != Mode::Off
-            && !deputy.policy.is_confined()
-            && deputy.threads.contains(lookup.tid.to_local_at_home())
-        {
-            self.promiser.look_up(lookup);
+    /// Handles the guest warden's messages about files. Only one that has the family, and so its `deputy`, gets promises.
+    pub(crate) fn on_guest_message(&mut self, message: ToHome, deputy: Option<&Deputy>) {
+        let may_get_promises = |deputy: &&Deputy| self.mode != Mode::Off && !deputy.policy.is_confined();
+        match (message, deputy.filter(may_get_promises)) {
+            (ToHome::LookUpFile(lookup), Some(deputy))
+                if deputy.threads.contains(lookup.tid.to_local_at_home()) =>
+            {
+                self.promiser.look_up(lookup)
+            }
+            (ToHome::FileCacheOff, _) => self.mode = Mode::Off,
+            (ToHome::ReleaseFiles(files), _) => {
+                files.into_iter().for_each(|file| self.promiser.release_file(file))
+            }
+            _ => {}
         }
-    }
-
-    pub(crate) fn release(&mut self, files: Vec<FileId>) {
-        files.into_iter().for_each(|file| self.promiser.release_file(file));
     }
 
     /// Observes a message from a body thread before the deputy gets it. Returns the held file that it names.

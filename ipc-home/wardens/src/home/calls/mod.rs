@@ -15,10 +15,7 @@ use ipc_home::protocol::{FromBody, ToBody};
 use machine::pid::LocalPid;
 use transport::Epoch;
 
-use super::family::Family;
-use super::guests::{Guest, Guests};
-use super::ownership::HandoffState;
-use crate::messages::ToGuest;
+use super::{Family, Guest, Guests, HandoffState};
 use crate::streams::{Frame, Outbox};
 
 /// Identifies the call stream of a body thread.
@@ -43,9 +40,9 @@ pub(super) struct CallStreams {
     deferred_to_body: HashMap<LocalPid, ToBody>,
     /// Deferred messages from body threads that have no shadow thread yet, or whose body home has not yet accepted as
     /// the valid one.
-    pub(super) deferred_from_body: Vec<(StreamId, Frame<FromBody>)>,
+    deferred_from_body: Vec<(StreamId, Frame<FromBody>)>,
     /// Processes that have exited at home and whose bodies the guest has not been asked to kill yet.
-    pub(super) exited_pids: Vec<LocalPid>,
+    exited_pids: Vec<LocalPid>,
     /// Total size of the buffers of all forwarded system calls and their replies.
     pub(super) forwarded_bytes: u64,
     /// Number of calls that guests have answered from promises since the family left home.
@@ -128,6 +125,19 @@ impl CallStreams {
         }
     }
 
+    /// Holds back a message from a body thread until the deferred ones are replayed.
+    pub(super) fn defer(&mut self, message: (StreamId, Frame<FromBody>)) {
+        self.deferred_from_body.push(message);
+    }
+
+    pub(super) fn take_deferred(&mut self) -> Vec<(StreamId, Frame<FromBody>)> {
+        std::mem::take(&mut self.deferred_from_body)
+    }
+
+    pub(super) fn drop_deferred_of(&mut self, tid: LocalPid) {
+        self.deferred_from_body.retain(|(stream, _)| stream.tid != tid);
+    }
+
     /// Drops the messages to and from body threads that were held back for later delivery.
     pub(super) fn clear_deferred(&mut self) {
         self.deferred_to_body.clear();
@@ -197,14 +207,21 @@ impl CallStreams {
         }
     }
 
+    pub(super) fn on_process_exit(&mut self, pid: LocalPid, running_at: Option<&Guest>) {
+        self.exited_pids.push(pid);
+        self.kill_exited_bodies(running_at);
+    }
+
     /// Tells the guest to kill the bodies of processes that have exited at home, since nothing else would ever remove
     /// them. While the family is frozen, this is deferred until it runs again.
     pub(super) fn kill_exited_bodies(&mut self, running_at: Option<&Guest>) {
         if let Some(guest) = running_at {
-            for pid in self.exited_pids.drain(..) {
-                guest.send(ToGuest::KillBody { pid: pid.to_home_pid_at_home() });
-            }
+            self.exited_pids.drain(..).for_each(|pid| guest.kill_body(pid));
         }
+    }
+
+    pub(super) fn take_exited(&mut self) -> Vec<LocalPid> {
+        std::mem::take(&mut self.exited_pids)
     }
 
     /// Closes a thread's stream and drops its deferred message.

@@ -1,41 +1,39 @@
 //! Home's driver for [`ipc_home::channels`]: performs the actions of each offloaded end's [`Offload`] state machine.
+//!
+//! An offload leads from a guest's request, through the offer to the other end's warden, to draining the kernel's buffer.
+//! The end is checked twice: for the offer, and again once no call can change it.
 
 mod kinds;
 mod object;
-mod offers;
 mod outsiders;
 mod requests;
 mod scan;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Display;
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
+use std::time::{Duration, Instant};
 
 use handoff::Incarnation;
-use ipc_home::channels::protocol::{ChannelId, ChannelReport, EpollWatch, PartnerMessage, ProcessFd};
+use ipc_home::channels::protocol::{
+    ChannelId, ChannelReport, EpollWatch, OtherEnd, PartnerMessage, ProcessFd,
+};
 use ipc_home::channels::{Channels, Offload, OffloadAction, OffloadEvent, partner};
+use machine::pid::LocalPid;
+use machine::sockets::FdTarget;
 use rustix::event::{Timespec, epoll};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
 
 use self::object::HeldPipeOrSocket;
-use self::offers::ScanResult;
 use self::outsiders::OutsideWriterWait;
 use self::requests::ChannelRequests;
-use self::scan::OffloadCandidate;
+use self::scan::{DescriptorScan, OffloadCandidate};
 pub(super) use self::scan::{all_descriptors, descriptors_of, fd_target, has_queued_fds};
-use super::HomeWarden;
-use super::error::MoveError;
-use super::event_loop::EventSender;
-use super::events::Event;
-use super::exec::PendingExecs;
-use super::guests::Guests;
-use super::guests::replies::STEP_TIMEOUT;
-use super::identity::WardenContext;
+use super::{Event, EventSender, Guests, MoveError, PendingExecs, WardenContext};
 use crate::messages::ToGuest;
 use crate::readiness::{DrainState, watch_readable};
 
@@ -84,6 +82,15 @@ struct OffloadedEnd {
     /// for other writers of the pipe](outsiders).
     pending_actions: VecDeque<OffloadAction>,
     writer_wait: OutsideWriterWait,
+}
+
+/// A completed scan of the descriptors in `/proc`, with the requests and channels that were waiting for it when it
+/// started.
+pub(super) struct ScanResult {
+    scan: DescriptorScan,
+    duration: Duration,
+    requests: BTreeSet<ProcessFd>,
+    channels: Vec<ChannelId>,
 }
 
 impl OffloadedEnds {
@@ -213,6 +220,18 @@ impl OffloadedEnds {
         self.fall_back_where(|_| true, guests);
     }
 
+    /// Makes all channels fall back, and accepts no new ones.
+    pub(super) fn shut_down(&mut self, guests: &Guests) {
+        self.is_shutting_down = true;
+        self.start_fallbacks(guests);
+    }
+
+    /// Returns the error for channels that have not fallen back in time.
+    pub(super) fn fallback_timeout_error(&self) -> MoveError {
+        let partner = self.ends.values().find_map(|end| end.state_machine.other_end());
+        MoveError::ChannelFallbackTimeout(partner.map(|partner| partner.node.clone()).unwrap_or_default())
+    }
+
     /// Forbids or allows channels to other families, and makes those fall back that are forbidden.
     pub(super) fn limit_to_family(&mut self, is_limited: bool, guests: &Guests) {
         if !std::mem::replace(&mut self.is_limited_to_family, is_limited) && is_limited {
@@ -278,27 +297,166 @@ impl OffloadedEnds {
         self.context.write_loss_of(&object.holders(), &format!("{what}: {error}"));
         object.kill_holders();
     }
-}
 
-impl HomeWarden {
-    /// Makes all direct channels fall back before a migration, and waits until they have.
-    pub(super) async fn fall_back_all(&mut self) -> Result<(), MoveError> {
-        self.offloads.start_fallbacks(&self.guests);
-        let all_closed = |home: &mut HomeWarden| home.offloads.ends.is_empty().then_some(());
-        if self.run_until_deadline(Instant::now() + STEP_TIMEOUT, all_closed).await.is_some() {
-            return Ok(());
-        }
-        let partner = self.offloads.ends.values().find_map(|end| end.state_machine.other_end());
-        let node = partner.map(|partner| partner.node.clone()).unwrap_or_default();
-        Err(MoveError::ChannelFallbackTimeout(node))
+    fn accepts_more_ends(&self) -> bool {
+        self.fallback_epoll.is_some() && self.ends.len() < Channels::CHANNELS_MAX && !self.is_shutting_down
     }
 
-    /// Makes all channels fall back before this warden exits, because data that the family wrote may still be at a
-    /// guest.
-    pub(super) async fn shut_down_channels(&mut self) {
-        self.offloads.is_shutting_down = true;
-        self.offloads.start_fallbacks(&self.guests);
-        // No timeout is needed: each guest either responds or is given up when its lease expires.
-        self.run_until(std::future::pending(), |home| home.offloads.ends.is_empty().then_some(())).await;
+    pub(super) fn on_request(&mut self, descriptor: ProcessFd, target: Option<Incarnation>) {
+        if target.is_some() && self.accepts_more_ends() {
+            self.requests.add(descriptor);
+            self.scan_if_due();
+        }
+    }
+
+    fn begin_offload(
+        &mut self,
+        stream: UnixStream,
+        partner_pid: u32,
+        target: Option<Incarnation>,
+    ) -> Option<ChannelId> {
+        let is_allowed = !self.is_limited_to_family || partner_pid == std::process::id();
+        let (guest, events) =
+            (target.filter(|_| is_allowed && self.accepts_more_ends())?, self.events.clone());
+        self.last_channel_id += 1;
+        let channel = self.last_channel_id;
+        let to_partner = partner::spawn_connection(stream, move |message| {
+            drop(events.send(Event::DirectChannel(ChannelEvent::FromPartner(channel, message))))
+        });
+        let end = OffloadedEnd {
+            state_machine: Offload::default(),
+            guest,
+            partner_warden_pid: partner_pid,
+            to_partner,
+            descriptor: None,
+            candidate: None,
+            kernel_object: None,
+            served_calls: 0,
+            pending_actions: VecDeque::new(),
+            writer_wait: OutsideWriterWait::Unchecked,
+        };
+        self.ends.insert(channel, end);
+        Some(channel)
+    }
+
+    fn scan_if_due(&mut self) {
+        if self.is_scanning {
+            return;
+        }
+        let (channels, events) = (std::mem::take(&mut self.awaiting_scan), self.events.clone());
+        let requests = self.requests.take_due(!channels.is_empty());
+        if channels.is_empty() && requests.is_empty() {
+            return;
+        }
+        self.is_scanning = true;
+        tokio::task::spawn_local(async move {
+            let began = Instant::now();
+            let scan = tokio::task::spawn_blocking(DescriptorScan::read_proc).await.unwrap_or_default();
+            let result = Box::new(ScanResult { scan, duration: began.elapsed(), requests, channels });
+            drop(events.send(Event::DirectChannel(ChannelEvent::ScanFinished(result))));
+        });
+    }
+
+    fn on_scan_finished(
+        &mut self,
+        ScanResult { scan, duration, requests, channels }: &ScanResult,
+        target: Option<Incarnation>,
+        guests: &Guests,
+        programs: &PendingExecs,
+    ) {
+        self.is_scanning = false;
+        for channel in channels {
+            let event = self.offer_or_drain_end(scan, *channel, guests, programs);
+            self.step_offload(*channel, event.unwrap_or(OffloadEvent::FallBack), guests);
+        }
+        let grant = |descriptor: &ProcessFd| self.grant_offload_request(scan, *descriptor, target, guests);
+        let granted = requests.iter().filter_map(grant).count();
+        if channels.is_empty() {
+            self.requests.delay_next_scan(*duration, granted > 0);
+        }
+    }
+
+    fn grant_offload_request(
+        &mut self,
+        scan: &DescriptorScan,
+        descriptor: ProcessFd,
+        target: Option<Incarnation>,
+        guests: &Guests,
+    ) -> Option<()> {
+        let open = fd_target(descriptor).filter(|open| !self.is_offloaded(*open))?;
+        // Only one of two wardens starts the offer. Relays merge offers that cross.
+        let connected = scan.find_candidate(descriptor, None).and_then(|(candidate, _)| {
+            let starts_offer = open < candidate.other_end || partner::is_relay(candidate.partner_pid);
+            let partner_pid = starts_offer.then_some(candidate.partner_pid)?;
+            Some((partner::connect(self.context.settings.node_id, partner_pid)?, candidate))
+        });
+        let Some((stream, candidate)) = connected else {
+            self.requests.record_failure(open, scan.holder_at_home(descriptor));
+            return None;
+        };
+        let channel = self.begin_offload(stream, candidate.partner_pid, target)?;
+        let event = self.offer_end(channel, descriptor, candidate, guests);
+        self.step_offload(channel, event.unwrap_or(OffloadEvent::FallBack), guests);
+        Some(())
+    }
+
+    fn is_offloaded(&self, open: FdTarget) -> bool {
+        self.ends
+            .values()
+            .any(|end| end.candidate.as_ref().is_some_and(|candidate| candidate.this_end == open))
+    }
+
+    fn offer_end(
+        &mut self,
+        channel: ChannelId,
+        descriptor: ProcessFd,
+        candidate: OffloadCandidate,
+        guests: &Guests,
+    ) -> Option<OffloadEvent> {
+        let end = self.ends.get_mut(&channel)?;
+        let guest = guests.get(end.guest)?;
+        let sender_end = OtherEnd {
+            channel,
+            key: guest.key_hash,
+            ip: guest.connection.remote_address().ip().to_canonical(),
+            node: guest.node.as_str().into(),
+        };
+        let (receiver_descriptor, inode) = (candidate.opposite_holders[0], candidate.other_end.inode()?);
+        let capacities = [candidate.config.outbound, candidate.config.inbound];
+        let offer = PartnerMessage::Offer { receiver_descriptor, inode, capacities, sender_end };
+        end.to_partner.send(offer).ok()?;
+        end.descriptor = Some((descriptor, candidate.this_end.inode()?));
+        Some(OffloadEvent::Offered(end.candidate.insert(candidate).config.clone()))
+    }
+
+    fn offer_or_drain_end(
+        &mut self,
+        scan: &DescriptorScan,
+        channel: ChannelId,
+        guests: &Guests,
+        programs: &PendingExecs,
+    ) -> Option<OffloadEvent> {
+        let end = self.ends.get_mut(&channel)?;
+        let (descriptor, inode) = end.descriptor?;
+        let (candidate, watches) = scan
+            .find_candidate(descriptor, Some(end.partner_warden_pid))
+            .filter(|(candidate, _)| candidate.this_end.inode() == Some(inode))?;
+        // A process in the middle of `execve` may end up staying at home.
+        if candidate.holders().any(|holder| programs.contains(LocalPid::new(holder.pid))) {
+            return None;
+        }
+        match &end.candidate {
+            None => (!self.is_offloaded(candidate.this_end))
+                .then(|| self.offer_end(channel, descriptor, candidate, guests))?,
+            Some(offered) if *offered == candidate && end.state_machine.should_drain() => {
+                let object =
+                    HeldPipeOrSocket::open_both_ends(&candidate, channel, self.fallback_epoll.as_ref()?)?;
+                let bytes = object.drain(&watches)?;
+                tracing::debug!(channel, ?descriptor, "offloaded a pipe or socket end to a direct channel");
+                end.kernel_object = Some(object);
+                Some(OffloadEvent::KernelDrained(bytes, watches))
+            }
+            Some(_) => None,
+        }
     }
 }

@@ -5,24 +5,20 @@
 //! and its run before any process can open the memory.
 
 use std::collections::HashSet;
+use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::rc::Rc;
 
-use handoff::Incarnation;
 use ipc_home::deputy::Deputy;
 use ipc_home::protocol::FromBody;
-use machine::config::LOST_EXTENSION;
 use machine::pid::LocalPid;
 use migration::travel::shared;
 
-use crate::describe;
-use crate::home::HomeWarden;
-use crate::home::calls::StreamId;
-use crate::home::error::MoveError;
+use super::Family;
+use crate::home::calls::{CallStreams, StreamId};
 use crate::home::guests::replies::STEP_TIMEOUT;
-use crate::home::recovery::PointAttempt;
-use crate::messages::{SharedMemoryChunk, ToGuest, ToHome};
-use crate::sharer_loss::{LossLock, terminate_sharers};
+use crate::home::{Guest, MoveError, MoveResult, PendingExecs};
+use crate::messages::{SharedMemoryChunk, ToGuest};
 use crate::streams::Frame;
 
 /// The exit of the family's last process.
@@ -33,9 +29,9 @@ pub(in crate::home) struct LastExit {
     /// The message of the last of them, while it waits for the shared memory.
     held: Option<(StreamId, Frame<FromBody>)>,
     /// Whether the shared memory is being fetched or has been, so that no body is left to come home.
-    pub(crate) has_begun: bool,
+    has_begun: bool,
     /// Why the shared memory could not be fetched.
-    pub(crate) failure: Option<String>,
+    failure: Option<String>,
 }
 
 impl LastExit {
@@ -46,147 +42,102 @@ impl LastExit {
     pub(crate) fn on_process_reaped(&mut self, pid: LocalPid) {
         self.exiting.remove(&pid);
     }
+
+    pub(crate) fn has_begun(&self) -> bool {
+        self.has_begun
+    }
+
+    pub(crate) fn failure(&self) -> Option<&str> {
+        self.failure.as_deref()
+    }
+
+    /// Records that the body of this thread has exited. Returns whether that ends a family whose shared memory must come
+    /// home first, so that the message must be [held](LastExit::hold).
+    pub(crate) fn on_body_exit(&mut self, tid: LocalPid, family: &mut Family, execs: &PendingExecs) -> bool {
+        let pid = family.deputy.as_ref().and_then(|deputy| deputy.threads.process_of(tid));
+        pid.is_some_and(|pid| self.exiting.insert(pid))
+            && self.are_all_exiting(family, execs)
+            && (!surviving_shared_memory(family).is_empty() || family.shared_memory().detect_truncation())
+    }
+
+    fn are_all_exiting(&self, family: &Family, execs: &PendingExecs) -> bool {
+        !execs.has_in_flight()
+            && family.deputy.iter().flat_map(Deputy::pids).all(|pid| self.exiting.contains(&pid))
+    }
+
+    pub(crate) fn hold(&mut self, stream: StreamId, frame: Frame<FromBody>) {
+        self.held = Some((stream, frame));
+    }
+
+    /// Returns whether to fetch the shared memory now. Another thread of the exiting process may have forked meanwhile.
+    pub(crate) fn begin(&mut self, family: &Family, execs: &PendingExecs) -> bool {
+        let is_last = self.are_all_exiting(family, execs);
+        self.has_begun |= is_last;
+        is_last
+    }
+
+    /// Lets the last process exit, if it is held. Returns whether the deferred calls must be replayed for that.
+    pub(crate) fn release(&mut self, calls: &mut CallStreams) -> bool {
+        self.held.take().map(|message| calls.defer(message)).is_some()
+    }
+
+    pub(crate) fn fail(&mut self, failure: String) {
+        (self.held, self.failure) = (None, Some(failure));
+    }
 }
 
-impl HomeWarden {
-    /// Keeps the message if it ends a family whose shared memory must come home first, and otherwise returns it.
-    pub(crate) fn hold_last_exit(
+/// Returns the ID and size of each object that outlives the family.
+pub(in crate::home) fn surviving_shared_memory(family: &mut Family) -> Vec<(u64, u64)> {
+    let pids: Vec<LocalPid> = family.deputy.iter().flat_map(Deputy::pids).collect();
+    family.shared_memory().objects_outliving_family(&pids)
+}
+
+pub(in crate::home) fn check_intact(family: &mut Family) -> MoveResult {
+    if family.shared_memory().detect_truncation() { Err(MoveError::SharedMemoryTruncated) } else { Ok(()) }
+}
+
+/// The transfer of one shared memory object from the guest, chunk by chunk.
+pub(in crate::home) struct ObjectFetch {
+    memory: u64,
+    file: File,
+    /// The part of the object that has not arrived yet.
+    missing: Range<u64>,
+    timeouts_in_contact: u32,
+}
+
+impl ObjectFetch {
+    /// Returns `None` if the object needs no content.
+    pub(crate) fn start(memory: u64, bytes: u64, family: &mut Family) -> MoveResult<Option<ObjectFetch>> {
+        let file = family.shared_memory().prepare_restore(memory, false, &[])?;
+        Ok(file.map(|(file, _)| ObjectFetch { memory, file, missing: 0..bytes, timeouts_in_contact: 0 }))
+    }
+
+    pub(crate) fn next_request(&mut self) -> Option<ToGuest> {
+        self.timeouts_in_contact = 0;
+        (!self.missing.is_empty())
+            .then_some(ToGuest::ReadShared { memory: self.memory, from: self.missing.start })
+    }
+
+    /// Returns whether to keep waiting after a timeout. A silent guest has until its lease expires, because it has the
+    /// only copy.
+    pub(crate) fn tolerates_timeout(&mut self, guest: Option<&Guest>) -> bool {
+        let is_tolerated = self.timeouts_in_contact < TIMEOUTS_IN_CONTACT_MAX;
+        self.timeouts_in_contact +=
+            u32::from(guest.is_none_or(|guest| guest.link.time_since_ack() < STEP_TIMEOUT));
+        is_tolerated
+    }
+
+    pub(crate) fn write(
         &mut self,
-        stream: StreamId,
-        frame: Frame<FromBody>,
-    ) -> Option<Frame<FromBody>> {
-        let is_exit = matches!(frame.0, FromBody::ProcessExit(_) | FromBody::ProcessKilled(_));
-        let is_valid = is_exit && !self.is_migrating() && self.current_incarnation() == Some(stream.guest);
-        let Some(deputy) = self.family.deputy.as_ref().filter(|_| is_valid) else { return Some(frame) };
-        let is_last =
-            deputy.threads.process_of(stream.tid).is_some_and(|pid| self.last_exit.exiting.insert(pid))
-                && self.are_all_exiting();
-        if !is_last
-            || self.surviving_shared_memory().is_empty() && !self.family.shared_memory().detect_truncation()
-        {
-            return Some(frame);
-        }
-        self.last_exit.held = Some((stream, frame));
-        // A point would wait for this exit.
-        self.current_move.iter_mut().flat_map(|moving| &mut moving.point).for_each(PointAttempt::abandon);
-        None
-    }
-
-    fn are_all_exiting(&self) -> bool {
-        let mut deputies = self.family.deputy.iter().flat_map(Deputy::pids);
-        !self.execs.has_in_flight() && deputies.all(|pid| self.last_exit.exiting.contains(&pid))
-    }
-
-    /// Lets the last process exit, if it is held.
-    pub(crate) fn release_last_exit(&mut self) {
-        if let Some(message) = self.last_exit.held.take() {
-            self.calls.deferred_from_body.push(message);
-            self.replay_deferred_calls();
-        }
-    }
-
-    /// Fetches the shared memory for which the last process waits, and then lets it exit or gives up the family.
-    pub(crate) async fn finish_last_exit(&mut self) {
-        // Another thread of the exiting process may have forked meanwhile.
-        let guest = self.current_incarnation().filter(|_| self.are_all_exiting());
-        let Some(guest) = guest else { return self.release_last_exit() };
-        self.last_exit.has_begun = true;
-        match self.fetch_objects(guest).await {
-            Ok(()) => {
-                self.family.close_shared_memory();
-                self.release_last_exit();
-            }
-            Err(error) => {
-                let failure = describe_failure(error);
-                if self.family.deputy.as_ref().is_some_and(Deputy::is_empty) {
-                    self.report_after_exit(&failure).await;
-                }
-                (self.last_exit.held, self.last_exit.failure) = (None, Some(failure));
-                self.guests.declare_gone(guest);
-            }
-        }
-    }
-
-    /// Fetches the shared memory of a family that has exited without waiting for it. Processes that open it block until
-    /// this is done.
-    pub(crate) async fn fetch_surviving_shared_memory(&mut self, guest: Incarnation) {
-        if self.last_exit.failure.is_none()
-            && let Err(error) = self.fetch_objects(guest).await
-        {
-            self.report_after_exit(&describe_failure(error)).await;
-        }
-        self.family.close_shared_memory();
-    }
-
-    async fn report_after_exit(&mut self, failure: &str) {
-        self.context.write_report_file(LOST_EXTENSION, failure);
-        self.family.report_to_marked_jobs(&format!("{failure} (process {})", self.context.pid));
-        if let Some(group) = self.family.take_group_before_exit() {
-            let context = Rc::clone(&self.context);
-            let _lock = self.run_until(LossLock::wait(context.wardens_dir(), group.uid), |_| None).await;
-            terminate_sharers(context.wardens_dir(), group, failure, false).await;
-        }
-    }
-
-    fn surviving_shared_memory(&mut self) -> Vec<(u64, u64)> {
-        let family: Vec<LocalPid> = self.family.deputy.iter().flat_map(Deputy::pids).collect();
-        self.family.shared_memory().objects_outliving_family(&family)
-    }
-
-    async fn fetch_objects(&mut self, guest: Incarnation) -> Result<(), MoveError> {
-        let check = |home: &mut HomeWarden| match home.family.shared_memory().detect_truncation() {
-            true => Err(MoveError::SharedMemoryTruncated),
-            false => Ok(()),
-        };
-        check(self)?;
-        let mut outcome = Ok(());
-        for (memory, bytes) in self.surviving_shared_memory() {
-            outcome = outcome.and(self.fetch_object(guest, memory, bytes).await);
-        }
-        outcome.and(check(self))
-    }
-
-    async fn fetch_object(&mut self, guest: Incarnation, memory: u64, bytes: u64) -> Result<(), MoveError> {
-        let Some((file, _)) = self.family.shared_memory().prepare_restore(memory, false, &[])? else {
-            return Ok(());
-        };
-        let mut from = 0;
-        while from < bytes {
-            self.guests.send(guest, ToGuest::ReadShared { memory, from })?;
-            let Some(SharedMemoryChunk { offset: start, mut content }) = self.wait_for_chunk(guest).await?
-            else {
-                break;
-            };
-            let start = if content.is_empty() { bytes } else { start.clamp(from, bytes) };
-            content.truncate(usize::try_from(bytes - start).unwrap_or(usize::MAX));
-            shared::punch_hole(&file, from..start).and_then(|()| file.write_all_at(&content, start))?;
-            from = start + content.len() as u64;
-        }
+        SharedMemoryChunk { offset, mut content }: SharedMemoryChunk,
+    ) -> MoveResult {
+        let Range { start: from, end } = self.missing;
+        let start = if content.is_empty() { end } else { offset.clamp(from, end) };
+        content.truncate(usize::try_from(end - start).unwrap_or(usize::MAX));
+        shared::punch_hole(&self.file, from..start).and_then(|()| self.file.write_all_at(&content, start))?;
+        self.missing.start = start + content.len() as u64;
         Ok(())
     }
-
-    /// Waits for a silent guest until its lease expires, because it has the only copy.
-    async fn wait_for_chunk(&mut self, guest: Incarnation) -> Result<Option<SharedMemoryChunk>, MoveError> {
-        let match_chunk = |message: &ToHome| match message {
-            ToHome::Shared(chunk) => Some(Ok(chunk.clone())),
-            _ => None,
-        };
-        let mut timeouts_in_contact = 0;
-        loop {
-            match self.wait_for_message(guest, STEP_TIMEOUT, match_chunk).await {
-                Err(MoveError::NoAnswer(_)) if timeouts_in_contact < TIMEOUTS_IN_CONTACT_MAX => {
-                    let link = self.guests.get(guest).map(|guest| &guest.link);
-                    timeouts_in_contact +=
-                        u32::from(link.is_none_or(|link| link.time_since_ack() < STEP_TIMEOUT));
-                }
-                outcome => return outcome,
-            }
-        }
-    }
-}
-
-fn describe_failure(error: MoveError) -> String {
-    format!("some data that the program wrote to shared memory could not be copied home: {}", describe(error))
 }
 
 /// How often a guest that answers its probes may let a request time out. That happens at the start and at the end of an

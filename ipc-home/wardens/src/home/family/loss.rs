@@ -1,24 +1,21 @@
-//! Terminates a family whose body has been lost, and reports the loss.
+//! Records why a family must end, and reports its loss.
 
-use std::rc::Rc;
 use std::time::Duration;
 
-use ipc_home::deputy::{Deputy, Starvation};
+use ipc_home::deputy::Deputy;
 use machine::config::{LOSS_REPORTED_EXTENSION, LOST_EXTENSION};
 use machine::exit::JOB_LOST_STATUS;
 use machine::losses::{self, SentReports};
 use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
 use machine::sys::Errno;
-use transport::endpoint::Closed;
 use transport::text::Text;
 
-use crate::control::{FromWarden, RecallCause};
-use crate::home::HomeWarden;
-use crate::home::error::{HomeError, MoveError};
-use crate::messages::GuestKill;
+use super::Family;
+use super::last_exit::LastExit;
+use crate::home::{Guests, HandoffState, MoveError, MoveResult};
 use crate::sharer_loss::{
-    LossLock, SharingGroup, describe_exit, describe_fail_fast, terminate_sharers, terminate_sharers_blocking,
+    SharingGroup, describe_exit, describe_fail_fast, terminate_sharers, terminate_sharers_blocking,
 };
 
 /// How a family's body was lost.
@@ -77,6 +74,14 @@ pub(crate) enum LossCause {
 }
 
 impl LossCause {
+    /// Adds why the family has not been recovered, unless the user has interrupted the wait for its guest.
+    pub(crate) fn with_recovery_failure(self, failure: Option<String>) -> LossCause {
+        match failure.filter(|_| !matches!(self, LossCause::Interrupted { .. })) {
+            Some(reason) => LossCause::NotRecovered { cause: Box::new(self), reason },
+            None => self,
+        }
+    }
+
     /// Describes what has happened to a process of the family, to follow its PID and name.
     fn describe_outcome(&self) -> String {
         match self {
@@ -89,140 +94,59 @@ impl LossCause {
 
 const GUEST_EXITED_MESSAGE: &str = "the guest warden has exited, which killed the migrated process";
 
-impl HomeWarden {
-    /// Makes every process of the family exit with the `JOB_LOST_STATUS` status, and returns the reason.
-    pub(crate) async fn terminate_family(&mut self) -> HomeError {
-        let loss = self.diagnose_loss();
-        self.record_loss(&loss);
-        self.terminate_sharers(&loss).await;
-        let Some(deputy) = &mut self.family.deputy else { return HomeError::FamilyLost(loss) };
-        // A shell abandons its script only if the command has died of the signal.
-        let signal = matches!(loss, LossCause::Interrupted { .. }).then_some(libc::SIGINT);
-        deputy.exit_all(JOB_LOST_STATUS, signal);
-        let deadline = tokio::time::Instant::now() + DEPUTY_EXIT_TIMEOUT;
-        // Wait for them, because they would be killed instead if the warden exited first.
-        let all_exited =
-            |home: &mut HomeWarden| home.family.deputy.as_ref().is_none_or(Deputy::is_empty).then_some(());
-        match self.run_until_deadline(deadline, all_exited).await {
-            Some(()) => HomeError::FamilyLost(loss),
-            None => HomeError::ExitTimeout(loss),
-        }
+/// The reasons to end a family although its guest works.
+#[derive(Default)]
+pub(in crate::home) struct Loss {
+    /// Why the family must exit, if it shares memory with another that was lost.
+    lost_sharer: Option<Text>,
+    /// Why home has given up the family.
+    given_up_for: Option<LossCause>,
+}
+
+impl Loss {
+    pub(crate) fn has_lost_sharer(&self) -> bool {
+        self.lost_sharer.is_some()
     }
 
-    /// Terminates the processes that share memory with the family, or waits while the sender of
-    /// [`SharerLost`](crate::control::ToWarden::SharerLost) does so. Only the warden that terminates the others prints the
-    /// loss, so that a pool gets one line.
-    async fn terminate_sharers(&mut self, loss: &LossCause) {
-        let Some(group) = self.family.current_sharers() else {
-            self.print_loss(loss);
-            return;
-        };
-        let context = Rc::clone(&self.context);
-        let _lock = self.run_until(LossLock::wait(context.wardens_dir(), group.uid), |_| None).await;
-        if self.lost_sharer.is_none() {
-            let is_printed = self.print_loss(loss);
-            // The event loop must not run meanwhile, because it would collect the wait statuses of the sharers.
-            terminate_sharers(context.wardens_dir(), group, &loss.to_string(), is_printed).await;
-        }
-        self.family.record_sharers(&[]);
-    }
-
-    /// Prints the family's own loss for its run, and returns whether it did.
-    fn print_loss(&self, loss: &LossCause) -> bool {
-        self.lost_sharer.is_none()
-            && self.print_outcome(&self.family.live_deputies(), &loss.describe_outcome())
-    }
-
-    fn print_outcome(&self, lost: &[Process], outcome: &str) -> bool {
-        let Some(Process { pid, comm, .. }) = lost.first() else { return false };
-        let others = match tree_roots(lost).count() {
-            0 | 1 => String::new(),
-            roots => format!(", like {} more of its family", roots - 1),
-        };
-        self.family.runs_of(lost).print_loss(lost, &format!("{pid} {comm}: {outcome}{others}"))
-    }
-
-    /// Gives up the family because it shares memory with a lost one. A migration in progress is rolled back or fails; if
-    /// that leaves the family at home, the sender terminates it there.
-    pub(crate) fn on_sharer_lost(&mut self, reason: &Text) -> FromWarden {
-        self.lost_sharer = Some(reason.clone());
-        let is_given_up = self.handoff_state.placement().is_lost() && self.current_move.is_none();
-        if let Some(deputy) = self.family.deputy.as_mut().filter(|_| is_given_up) {
-            // A thread that fails to stop is killed when the warden exits.
-            let _ = deputy.recall();
-            return FromWarden::Held;
-        }
-        self.guests.declare_all_gone();
-        FromWarden::Status(self.status())
-    }
-
-    /// Gives up the family if another process has truncated its shared memory. If `are_deputies_stopped`, none of them can
-    /// be truncating it.
-    pub(in crate::home) fn check_for_truncation(
-        &mut self,
-        are_deputies_stopped: bool,
-    ) -> Result<(), MoveError> {
-        let is_truncated = if are_deputies_stopped {
-            self.family.shared_memory().detect_truncation()
-        } else {
-            self.family.deputy.as_mut().is_some_and(Deputy::detect_truncation)
-        };
-        if !is_truncated {
-            return Ok(());
-        }
-        self.current_incarnation().into_iter().for_each(|guest| self.guests.declare_gone(guest));
-        Err(MoveError::SharedMemoryTruncated)
-    }
-
-    /// Brings a family home whose signals leave it no time for its calls, or gives it up if that is impossible.
-    pub(in crate::home) fn on_starvation(&mut self, starvation: Starvation) {
-        if self.family.may_come_home() {
-            self.auto_recall
-                .request(RecallCause::Need("signals that are faster than a round trip".into()), &self.family);
-        } else if starvation == Starvation::Hopeless {
-            self.give_up_family(LossCause::Starved);
-        }
+    /// Forgets why an earlier stay was given up.
+    pub(crate) fn on_departure(&mut self) {
+        self.given_up_for = None;
     }
 
     /// Gives up a family that can neither continue at its guest nor come home.
-    pub(in crate::home) fn give_up_family(&mut self, cause: LossCause) {
-        self.family.given_up_for.get_or_insert(cause);
-        self.guests.declare_all_gone();
+    pub(crate) fn give_up(&mut self, cause: LossCause, guests: &Guests) {
+        self.given_up_for.get_or_insert(cause);
+        guests.declare_all_gone();
     }
 
-    /// Writes to disk why the family was lost, for the process that waits for the program and for the agent, which may
-    /// only start later.
-    fn record_loss(&self, loss: &LossCause) {
-        // Without deputies, it was the program at home that exited, so there is no loss to report.
-        let Some(deputy) = &self.family.deputy else { return };
-        let is_known = self.current_incarnation().is_some_and(|id| Some(id) == self.guests.reported_dead);
-        let kind = if is_known && self.recovery.failure.is_none() {
-            LOSS_REPORTED_EXTENSION
-        } else {
-            LOST_EXTENSION
-        };
-        let text = loss.describe_outcome();
-        let lost = self.family.live_deputies();
-        if lost.is_empty() || deputy.pids().any(|pid| pid == self.context.pid) {
-            self.context.write_report_file(kind, &text);
+    /// Gives up the family because it shares memory with a lost one. A migration in progress is rolled back or fails; if
+    /// that leaves the family at home, the sender terminates it there. Returns whether the deputies are held instead,
+    /// because the family `is_given_up` already.
+    pub(crate) fn on_sharer_lost(
+        &mut self,
+        reason: Text,
+        is_given_up: bool,
+        family: &mut Family,
+        guests: &Guests,
+    ) -> bool {
+        self.lost_sharer = Some(reason);
+        if let Some(deputy) = family.deputy.as_mut().filter(|_| is_given_up) {
+            // A thread that fails to stop is killed when the warden exits.
+            let _ = deputy.recall();
+            return true;
         }
-        // Processes that share memory can belong to several jobs.
-        let mut reports = Vec::new();
-        for process in tree_roots(&lost) {
-            if process.pid != self.context.pid.get() {
-                self.context.write_loss_of(std::slice::from_ref(process), &text);
-            }
-            let text = match loss {
-                LossCause::SharerLost(_) => format!("process {} {text}", process.pid),
-                _ => format!("{text} (process {})", process.pid),
-            };
-            reports.push(losses::report_to_ancestors(self.context.wardens_dir(), process, &text));
-        }
-        reports.into_iter().for_each(SentReports::wait_until_signalled);
+        guests.declare_all_gone();
+        false
     }
 
     /// Ends a process whose guest has completed a call that then failed here, and reports that like a loss.
-    pub(crate) fn on_late_failure(&mut self, pid: LocalPid, call: &str, errno: Errno) {
+    pub(crate) fn on_late_failure(
+        &mut self,
+        (pid, call, errno): (LocalPid, &str, Errno),
+        is_given_up: bool,
+        family: &mut Family,
+        guests: &Guests,
+    ) {
         let text = format!(
             "its {call} failed after the call had returned: {}; the process has ended with status \
              {JOB_LOST_STATUS}",
@@ -230,67 +154,117 @@ impl HomeWarden {
         );
         tracing::warn!(%pid, "{text}");
         let process = procfs::process(pid);
-        self.context.write_loss_of(process.as_slice(), &text);
+        family.context.write_loss_of(process.as_slice(), &text);
         if let Some(process) = process {
-            self.print_outcome(std::slice::from_ref(&process), &text);
+            print_outcome(std::slice::from_ref(&process), &text, family);
             losses::report_to_ancestors(
-                self.context.wardens_dir(),
+                family.context.wardens_dir(),
                 &process,
                 &format!("{text} (process {pid})"),
             )
             .wait_until_signalled();
         }
         if self.lost_sharer.is_none()
-            && let Some(group) = self.family.current_sharers().filter(SharingGroup::fails_fast)
+            && let Some(group) = family.current_sharers().filter(SharingGroup::fails_fast)
         {
-            if let Err(error) = terminate_sharers_blocking(self.context.wardens_dir(), group, &text) {
+            if let Err(error) = terminate_sharers_blocking(family.context.wardens_dir(), group, &text) {
                 tracing::warn!(%error, "cannot terminate the run of process {pid}");
             }
-            self.on_sharer_lost(&describe_fail_fast(pid, &text).into());
+            self.on_sharer_lost(describe_fail_fast(pid, &text).into(), is_given_up, family, guests);
         }
-        if let Some(deputy) = &mut self.family.deputy {
+        if let Some(deputy) = &mut family.deputy {
             deputy.exit_after_late_failure(pid, JOB_LOST_STATUS);
         }
     }
 
-    fn diagnose_loss(&mut self) -> LossCause {
+    /// Returns why the family is lost, unless its guest is the cause.
+    pub(crate) fn take_cause(&mut self, family: &Family, last_exit: &LastExit) -> Option<LossCause> {
         if let Some(reason) = &self.lost_sharer {
-            return LossCause::SharerLost(reason.clone());
+            return Some(LossCause::SharerLost(reason.clone()));
         }
-        if self.family.deputy.as_ref().is_some_and(Deputy::has_truncated_memory) {
-            return LossCause::SharedMemoryTruncated;
+        if family.deputy.as_ref().is_some_and(Deputy::has_truncated_memory) {
+            return Some(LossCause::SharedMemoryTruncated);
         }
-        if let Some(cause) = self.family.given_up_for.take() {
-            return cause;
-        }
-        if let Some(failure) = &self.last_exit.failure {
-            return LossCause::SharedMemoryNotCopied(failure.clone());
-        }
-        let Some(guest) = self.current_guest() else { return LossCause::GuestDismissed };
-        let (node, calls) =
-            (guest.node.clone(), self.family.deputy.as_ref().map_or(0, |deputy| deputy.counts.executed));
-        let cause = if let Some((_, kill)) =
-            self.guests.last_killed.filter(|(killed, _)| *killed == guest.incarnation)
-        {
-            match kill {
-                GuestKill::Signal(signal) => LossCause::GuestSignal { node, signal },
-                GuestKill::OutOfMemory => LossCause::GuestOutOfMemory { node },
-            }
-        } else if self.is_wait_interrupted() {
-            return LossCause::Interrupted { node, silence: guest.link.time_since_ack() };
-        } else if self.guests.last_timed_out == Some(guest.incarnation)
-            || guest.connection.close_reason() == Some(Closed::TimedOut)
-        {
-            let (silence, lease) = (guest.link.time_since_ack(), guest.link.lease);
-            LossCause::LeaseExpired { node, calls, silence, lease }
-        } else {
-            LossCause::GuestExited { node, calls }
-        };
-        match self.recovery.failure.clone() {
-            Some(reason) => LossCause::NotRecovered { cause: Box::new(cause), reason },
-            None => cause,
-        }
+        self.given_up_for
+            .take()
+            .or_else(|| Some(LossCause::SharedMemoryNotCopied(last_exit.failure()?.to_owned())))
     }
+
+    /// Terminates the processes that share memory with the family, unless the sender of
+    /// [`SharerLost`](crate::control::ToWarden::SharerLost) has done so. Only the warden that terminates the others prints
+    /// the loss, so that a pool gets one line. The caller holds the user's loss lock.
+    pub(crate) async fn terminate_sharers(
+        &self,
+        group: SharingGroup,
+        cause: &LossCause,
+        family: &mut Family,
+    ) {
+        if self.lost_sharer.is_none() {
+            let is_printed = self.print(cause, family);
+            // The event loop must not run meanwhile, because it would collect the wait statuses of the sharers.
+            terminate_sharers(family.context.wardens_dir(), group, &cause.to_string(), is_printed).await;
+        }
+        family.record_sharers(&[]);
+    }
+
+    /// Prints the family's own loss for its run, and returns whether it did.
+    pub(crate) fn print(&self, cause: &LossCause, family: &Family) -> bool {
+        self.lost_sharer.is_none()
+            && print_outcome(&family.live_deputies(), &cause.describe_outcome(), family)
+    }
+}
+
+fn print_outcome(lost: &[Process], outcome: &str, family: &Family) -> bool {
+    let Some(Process { pid, comm, .. }) = lost.first() else { return false };
+    let others = match tree_roots(lost).count() {
+        0 | 1 => String::new(),
+        roots => format!(", like {} more of its family", roots - 1),
+    };
+    family.runs_of(lost).print_loss(lost, &format!("{pid} {comm}: {outcome}{others}"))
+}
+
+/// Gives up the family if another process has truncated its shared memory. If `are_deputies_stopped`, none of them can be
+/// truncating it.
+pub(in crate::home) fn check_for_truncation(
+    are_deputies_stopped: bool,
+    family: &mut Family,
+    guests: &Guests,
+    handoff: &HandoffState,
+) -> MoveResult {
+    let is_truncated = if are_deputies_stopped {
+        family.shared_memory().detect_truncation()
+    } else {
+        family.deputy.as_mut().is_some_and(Deputy::detect_truncation)
+    };
+    if !is_truncated {
+        return Ok(());
+    }
+    guests.holding_family(handoff).into_iter().for_each(|guest| guests.declare_gone(guest.incarnation));
+    Err(MoveError::SharedMemoryTruncated)
+}
+
+/// Writes to disk why the family was lost, for the process that waits for the program and for the agent, which may only
+/// start later. `is_known` says that the agent has reported the cause itself.
+pub(in crate::home) fn record_loss(loss: &LossCause, is_known: bool, family: &Family) {
+    // Without deputies, it was the program at home that exited, so there is no loss to report.
+    let Family { deputy: Some(deputy), context, .. } = family else { return };
+    let (text, lost) = (loss.describe_outcome(), family.live_deputies());
+    if lost.is_empty() || deputy.pids().any(|pid| pid == context.pid) {
+        context.write_report_file(if is_known { LOSS_REPORTED_EXTENSION } else { LOST_EXTENSION }, &text);
+    }
+    // Processes that share memory can belong to several jobs.
+    let mut reports = Vec::new();
+    for process in tree_roots(&lost) {
+        if process.pid != context.pid.get() {
+            context.write_loss_of(std::slice::from_ref(process), &text);
+        }
+        let text = match loss {
+            LossCause::SharerLost(_) => format!("process {} {text}", process.pid),
+            _ => format!("{text} (process {})", process.pid),
+        };
+        reports.push(losses::report_to_ancestors(context.wardens_dir(), process, &text));
+    }
+    reports.into_iter().for_each(SentReports::wait_until_signalled);
 }
 
 /// Iterates over the processes whose parents are not among them, such as adopted tasks.
@@ -310,9 +284,6 @@ fn with_thousands_separators(count: u64) -> String {
     }
     text
 }
-
-/// How long to wait for the deputies to exit.
-const DEPUTY_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {

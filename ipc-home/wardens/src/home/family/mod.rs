@@ -40,10 +40,8 @@ use self::kinship::Kinship;
 use self::shared_opens::ShmOpenWatcher;
 use self::sharer_record::SharerRecord;
 use self::switches::Switches;
-use super::error::MoveError;
-use super::event_loop::EventSender;
-use super::identity::WardenContext;
 use super::status::describe_exit;
+use super::{EventSender, MoveError, MoveResult, WardenContext};
 use crate::control::Sharing;
 use crate::{describe, failpoints};
 
@@ -82,8 +80,6 @@ pub(super) struct Family {
     pub(super) was_moved_automatically: bool,
     /// Whether all private file mappings are monitored. New ones are only while the family is balanced.
     are_private_mappings_guarded: bool,
-    /// Why home has given up the family, although its guest works.
-    pub(super) given_up_for: Option<loss::LossCause>,
     /// Whether a guest that the family runs at, or may be about to run at, has CPU numbers that home lacks.
     has_larger_guest: bool,
     /// The attributes that a process must share with the family to be adopted, if any can be.
@@ -114,7 +110,6 @@ impl Family {
             detaches_new_processes: false,
             was_moved_automatically: false,
             are_private_mappings_guarded: false,
-            given_up_for: None,
             has_larger_guest: false,
             kinship: None,
             strays: HashSet::new(),
@@ -159,10 +154,23 @@ impl Family {
         self.alone_mark.is_some()
     }
 
-    /// Returns the number of calls with lasting side effects since the last migration.
-    pub(super) fn effectful_calls_since_move(&self) -> u64 {
-        let calls = self.deputy.as_ref().map_or(0, |deputy| deputy.counts.with_side_effects);
-        calls.saturating_sub(self.effectful_calls_at_move)
+    /// Returns whether every process of a family that is away has exited.
+    pub(super) fn has_exited(&self) -> bool {
+        self.deputy.as_ref().is_some_and(Deputy::is_empty)
+    }
+
+    pub(super) fn has_pending_sigint(&self) -> bool {
+        self.deputy.as_ref().is_some_and(|deputy| !deputy.threads.awaiting_signal(libc::SIGINT).is_empty())
+    }
+
+    /// Returns the number of calls that the deputies have executed.
+    pub(super) fn executed_calls(&self) -> u64 {
+        self.deputy.as_ref().map_or(0, |deputy| deputy.counts.executed)
+    }
+
+    /// Returns how many of them had lasting side effects.
+    pub(super) fn effectful_calls(&self) -> u64 {
+        self.deputy.as_ref().map_or(0, |deputy| deputy.counts.with_side_effects)
     }
 
     /// Returns whether the family may come home on its own request. A confined family may not, because nothing would
@@ -229,7 +237,7 @@ impl Family {
 
     /// Checks that a process uses no registers beyond the CPU level it was started with. Code that queries CPUID itself
     /// can exceed that level.
-    pub(super) fn check_cpu_level(&self, image: &ProcessImage) -> Result<(), MoveError> {
+    pub(super) fn check_cpu_level(&self, image: &ProcessImage) -> MoveResult {
         let Some(level) = self.cpu_level else { return Ok(()) };
         let is_exceeded = image.threads.iter().any(|thread| level.is_exceeded_by(&thread.xstate));
         if is_exceeded { Err(MoveError::CpuLevelExceeded(level)) } else { Ok(()) }
@@ -252,7 +260,7 @@ impl Family {
     }
 
     /// Turns the deputies into the program again, and lets it run.
-    pub(super) fn restore_processes(&mut self, family: FamilyImage) -> Result<(), MoveError> {
+    pub(super) fn restore_processes(&mut self, family: FamilyImage) -> MoveResult {
         let reserved_region = self.reserved_region.ok_or(MoveError::AlreadyHome)?;
         self.shared_memory().release_space();
         self.shared_memory().close_all_objects();

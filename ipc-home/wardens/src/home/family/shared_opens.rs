@@ -2,7 +2,6 @@
 //! is home.
 
 use std::io;
-use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
@@ -15,12 +14,9 @@ use tokio::task::JoinHandle;
 
 use super::Family;
 use crate::control::RecallCause;
-use crate::home::error::MoveError;
-use crate::home::events::Event;
-use crate::home::guests::Guest;
-use crate::home::recall::AutoRecall;
+use crate::home::{AutoRecall, Event, Guest, MoveError, MoveResult};
 use crate::messages::ToGuest;
-use crate::readiness::{DrainState, watch_readable};
+use crate::readiness::watch_signals;
 
 /// How often home checks whether the shared memory of a family that is away has been truncated.
 const TRUNCATION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -65,7 +61,7 @@ impl Family {
     }
 
     /// Makes other processes block when they open the shared memory of the frozen family.
-    pub(in crate::home) fn block_shm_opens(&mut self) -> Result<(), MoveError> {
+    pub(in crate::home) fn block_shm_opens(&mut self) -> MoveResult {
         let is_confined = !self.may_come_home();
         let protected = self.shared.protect_openable_objects(
             self.context.pid,
@@ -86,7 +82,7 @@ impl Family {
     }
 
     /// Reserves the space that the shared memory of the frozen family needs to come home. Opens must be blocked already.
-    pub(in crate::home) fn reserve_shm_space(&mut self) -> Result<(), MoveError> {
+    pub(in crate::home) fn reserve_shm_space(&mut self) -> MoveResult {
         if self.shared.has_openable_objects() && self.may_come_home() {
             self.shared.is_balanced = self.is_balanced();
             self.shared.reserve_space(self.context.pid)?;
@@ -108,11 +104,7 @@ impl Family {
         }
         let events = self.events.clone();
         let Some(notifications) = self.shared_memory().blocked_open_notifier() else { return };
-        let task = watch_readable(notifications, move |notifications| {
-            machine::sys::signal::drain_signalfd(notifications.as_fd());
-            drop(events.send(Event::SharedMemoryOpen));
-            DrainState::Drained
-        });
+        let task = watch_signals(notifications, move || drop(events.send(Event::SharedMemoryOpen)));
         match task {
             Ok(task) => {
                 let events = self.events.clone();

@@ -1,13 +1,11 @@
 //! Connects to a guest warden, and turns the messages on its streams into events.
 
-use std::cell::Cell;
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use handoff::decide::HomeEvent;
+use handoff::Incarnation;
 use handoff::heartbeat::Side;
-use handoff::{Incarnation, Location};
 use ipc_home::guest::FamilyPermissions;
 use ipc_home::protocol::FromBody;
 use ipc_home::store::{DESCRIBED_MAPPINGS_MAX, MappedContent};
@@ -20,64 +18,44 @@ use super::replies::STEP_TIMEOUT;
 use super::{Guest, Guests};
 use crate::backlog::{Backlog, StreamBacklog};
 use crate::control::GuestWardenEndpoint;
-use crate::home::HomeWarden;
-use crate::home::calls::StreamId;
 use crate::home::calls::file_promises::FilePromises;
-use crate::home::error::MoveError;
-use crate::home::event_loop::EventSender;
-use crate::home::events::Event;
+use crate::home::calls::{CallStreams, StreamId};
+use crate::home::{Event, EventSender, Family, MoveError, MoveResult};
 use crate::link::LinkMonitor;
 use crate::memory::{PageFetchReply, PageFetchRequest};
 use crate::messages::{ToGuest, ToHome};
 use crate::parts::Reassembler;
 use crate::streams::{Outbox, spawn_reader};
 
-impl HomeWarden {
-    /// Connects to a guest warden and returns it as a new location.
-    pub(crate) async fn dial_guest(
-        &mut self,
-        node: &str,
-        accept: GuestWardenEndpoint,
-    ) -> Result<Location, MoveError> {
-        let incarnation = self.guests.assign_incarnation(accept.key);
-        self.handoff_state.decide(HomeEvent::GuestJoined(incarnation));
-
-        let is_gone = move |home: &mut HomeWarden| {
-            (!home.handoff_state.is_active_guest(incarnation) || home.handoff_state.placement().is_lost())
-                .then(|| Err(MoveError::GuestGone))
-        };
-        let connected =
-            self.run_until(open_control_stream(Rc::clone(&self.guests.endpoint), accept), is_gone).await;
-        let connected =
-            connected.inspect_err(|_| self.handoff_state.decide(HomeEvent::GuestGone(incarnation)))?;
-        self.family.read_switches();
-        let terms = FamilyPermissions {
-            allows_coming_home: self.family.may_come_home(),
-            file_cache: self.family.file_cache_mode(),
-        };
-        let last_sequence = Rc::clone(&self.calls.last_stream_number);
-        let promises = FilePromises::new(
-            terms.file_cache,
-            self.family.is_roots(),
-            self.context.wardens_dir(),
-            self.guests.events.clone(),
-        );
-        self.guests.add_connected(incarnation, (node, accept.key), connected, terms, promises, last_sequence);
-        Ok(Location::Guest(incarnation))
-    }
-}
+type ControlStream = (Connection, FrameSender, FrameReceiver);
 
 impl Guests {
+    /// Assigns a unique number to a guest warden, and returns it with the future that connects to it.
+    pub(crate) fn dial(
+        &mut self,
+        accept: GuestWardenEndpoint,
+    ) -> (Incarnation, impl Future<Output = MoveResult<ControlStream>> + use<>) {
+        self.last_incarnation += 1;
+        let incarnation = Incarnation(self.last_incarnation);
+        self.key_hashes.insert(incarnation, accept.key);
+        (incarnation, open_control_stream(Rc::clone(&self.endpoint), accept))
+    }
+
     /// Starts serving the streams of a newly connected guest warden, and sends it the first message.
-    fn add_connected(
+    pub(crate) fn add_connected(
         &mut self,
         incarnation: Incarnation,
         (node, key): (&str, KeyHash),
-        (connection, sender, receiver): (Connection, FrameSender, FrameReceiver),
-        terms: FamilyPermissions,
-        file_promises: FilePromises,
-        last_sequence: Rc<Cell<u64>>,
+        (connection, sender, receiver): ControlStream,
+        family: &Family,
+        calls: &CallStreams,
     ) {
+        let terms = FamilyPermissions {
+            allows_coming_home: family.may_come_home(),
+            file_cache: family.file_cache_mode(),
+        };
+        let (last_sequence, dir) = (Rc::clone(&calls.last_stream_number), family.context.wardens_dir());
+        let file_promises = FilePromises::new(terms.file_cache, family.is_roots(), dir, self.events.clone());
         let (events, backlog) = (self.events.clone(), Backlog::for_connection(&connection));
         let control = backlog.add_stream();
         let mut assembly = Reassembler::default();
@@ -138,7 +116,7 @@ impl Guests {
 async fn open_control_stream(
     endpoint: Rc<WardenEndpoint>,
     accept: GuestWardenEndpoint,
-) -> Result<(Connection, FrameSender, FrameReceiver), MoveError> {
+) -> MoveResult<ControlStream> {
     endpoint.allow_peer(accept.key);
     let first_connection = endpoint.connect(accept.addr, accept.key).await?;
     // Have the guest connect back, because QUIC lets only the client change its address. The guest follows

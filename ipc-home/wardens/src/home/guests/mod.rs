@@ -1,34 +1,39 @@
 //! The guest wardens that home is connected to: the family's current guest, its destination, and dismissed ones.
+//! Home probes its links to them, follows address changes, and gives up after a timeout.
 
 mod connect;
-mod link;
 mod refused;
 pub(super) mod replies;
 pub(super) mod silence;
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use handoff::heartbeat::give_up_timeout;
+use handoff::lease::LinkHealth;
 use handoff::{Incarnation, Location};
 use ipc_home::protocol::ToBody;
+use machine::exit::JOB_LOST_STATUS;
 use machine::pid::LocalPid;
-use tokio::time::timeout;
-use transport::endpoint::{Connection, WardenEndpoint};
+use tokio::time::error::Elapsed;
+use tokio::time::{Instant, sleep, timeout};
+use transport::endpoint::{Closed, Connection, WardenEndpoint};
 use transport::{Epoch, KeyHash};
 
 use self::refused::RefusedCalls;
 use self::replies::{ReplyQueue, STEP_TIMEOUT};
+use self::silence::SilentGuestWait;
 use super::calls::file_promises::FilePromises;
-use super::error::MoveError;
-use super::event_loop::EventSender;
-use super::events::Event;
-use super::ownership::HandoffState;
+use super::family::loss::LossCause;
+use super::{Event, EventSender, Family, HandoffState, MoveError, MoveResult, Transfers};
 use crate::backlog::Backlog;
 use crate::clocks::Clocks;
+use crate::control::SILENT_GUEST_REASON;
+use crate::endpoints::rebind_if_ip_changed;
 use crate::link::LinkMonitor;
 use crate::messages::{GuestKill, ToGuest};
 use crate::parts;
@@ -63,37 +68,76 @@ impl Guest {
         self.control_outbox.send(message, Bytes::new());
     }
 
+    /// Asks the guest to kill the body of a process that has exited at home, or that stays there.
+    pub(super) fn kill_body(&self, pid: LocalPid) {
+        self.send(ToGuest::KillBody { pid: pid.to_home_pid_at_home() });
+    }
+
     /// Sends a message that may exceed a frame.
     ///
     /// # Errors
     /// Fails if the message is too large.
-    pub(super) fn send_large(&self, message: ToGuest) -> Result<(), MoveError> {
+    pub(super) fn send_large(&self, message: ToGuest) -> MoveResult {
         let frames = parts::split_into_frames(message, ToGuest::Part)
             .map_err(|error| MoveError::FamilyTooLarge { node: self.node.clone(), error })?;
         frames.into_iter().for_each(|frame| self.send(frame));
         Ok(())
     }
+
+    /// Returns the address at which home reaches one of this guest warden's sockets, regardless of the IP that it is
+    /// bound to.
+    pub(super) fn reachable_address(&self, bound: SocketAddr) -> SocketAddr {
+        let mut reached = self.connection.remote_address();
+        reached.set_port(bound.port());
+        reached
+    }
+
+    /// Returns the address at which home reaches this guest warden's memory transfer thread, once that is listening.
+    pub(super) fn reachable_transfer_address(&self) -> Option<SocketAddr> {
+        self.transfer_address.map(|bound| self.reachable_address(bound))
+    }
+
+    /// Explains to the user what follows if this guest warden keeps failing to respond.
+    pub(super) fn explain_silence(&self, is_covered: bool) -> String {
+        let Guest { node, link, .. } = self;
+        if is_covered {
+            let silent_s = link.time_since_ack().as_secs();
+            return format!(
+                "its warden at {node} {SILENT_GUEST_REASON} {silent_s} s; unless it responds, the program continues at \
+                 home from its recovery point"
+            );
+        }
+        let seconds_until = |limit: Duration| limit.saturating_sub(link.silence_duration()).as_secs();
+        format!(
+            "its warden at {node} {SILENT_GUEST_REASON} {} s; unless it responds within {} s, the program is \
+             lost, and exits with status {JOB_LOST_STATUS} in about {} s (check that the machines can reach \
+             each other on the wardens' UDP ports)",
+            link.time_since_ack().as_secs(),
+            seconds_until(link.lease),
+            seconds_until(give_up_timeout(link.lease)),
+        )
+    }
 }
 
 /// All guest wardens, and the endpoint that connects to them. The placement state says which one has the family.
 pub(super) struct Guests {
-    pub(super) endpoint: Rc<WardenEndpoint>,
-    pub(super) lease: Duration,
-    pub(super) events: EventSender,
+    endpoint: Rc<WardenEndpoint>,
+    lease: Duration,
+    events: EventSender,
     last_incarnation: u64,
     /// The key hash by which agents identify each guest warden, including those still being connected to.
     key_hashes: BTreeMap<Incarnation, KeyHash>,
     /// The connected guest wardens. One that has died stays here until home has decided whether the family was lost
     /// with it.
-    pub(super) connected: BTreeMap<Incarnation, Guest>,
+    connected: BTreeMap<Incarnation, Guest>,
     /// Connections to dismissed guest wardens that may not have received the dismissal yet.
     closing_connections: Vec<Connection>,
     /// The last guest warden whose death the agent reported.
-    pub(super) reported_dead: Option<Incarnation>,
+    reported_dead: Option<Incarnation>,
     /// The last guest warden that timed out.
-    pub(super) last_timed_out: Option<Incarnation>,
+    last_timed_out: Option<Incarnation>,
     /// The last guest warden whose machine has ended the family, and how.
-    pub(super) last_killed: Option<(Incarnation, GuestKill)>,
+    last_killed: Option<(Incarnation, GuestKill)>,
     pub(super) replies: ReplyQueue,
     pub(super) refused_calls: RefusedCalls,
 }
@@ -114,14 +158,6 @@ impl Guests {
             replies: ReplyQueue::default(),
             refused_calls: RefusedCalls::default(),
         }
-    }
-
-    /// Assigns a unique number to a guest warden that home is about to connect to.
-    pub(super) fn assign_incarnation(&mut self, key: KeyHash) -> Incarnation {
-        self.last_incarnation += 1;
-        let incarnation = Incarnation(self.last_incarnation);
-        self.key_hashes.insert(incarnation, key);
-        incarnation
     }
 
     pub(super) fn get(&self, incarnation: Incarnation) -> Option<&Guest> {
@@ -163,11 +199,19 @@ impl Guests {
         self.connected.values()
     }
 
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Guest> {
+        self.connected.values_mut()
+    }
+
+    pub(super) fn take_clocks_at_freeze(&mut self, incarnation: Incarnation) -> Option<Clocks> {
+        self.get_mut(incarnation)?.clocks_at_freeze.take()
+    }
+
     /// Sends a control message to a guest warden.
     ///
     /// # Errors
     /// Fails if the guest warden has been dismissed.
-    pub(super) fn send(&self, incarnation: Incarnation, message: ToGuest) -> Result<(), MoveError> {
+    pub(super) fn send(&self, incarnation: Incarnation, message: ToGuest) -> MoveResult {
         self.get(incarnation).ok_or(MoveError::GuestGone)?.send(message);
         Ok(())
     }
@@ -190,6 +234,13 @@ impl Guests {
         self.closing_connections.push(guest.connection);
     }
 
+    /// Dismisses the guest warden that has the body, if any.
+    pub(super) fn dismiss_current(&mut self, ownership: &HandoffState) {
+        if let Some(guest) = self.holding_family(ownership) {
+            self.dismiss(guest.incarnation, ownership.placement().issued_epoch_max());
+        }
+    }
+
     /// Drops all guest wardens except `kept`.
     pub(super) fn retain_only(&mut self, kept: Option<Incarnation>) {
         self.key_hashes.retain(|incarnation, _| Some(*incarnation) == kept);
@@ -202,6 +253,19 @@ impl Guests {
             self.reported_dead = Some(incarnation);
             self.declare_gone(incarnation);
         }
+    }
+
+    pub(super) fn is_reported_dead(&self, guest: &Guest) -> bool {
+        self.reported_dead == Some(guest.incarnation)
+    }
+
+    pub(super) fn record_kill(&mut self, incarnation: Incarnation, kill: GuestKill) {
+        self.last_killed = Some((incarnation, kill));
+    }
+
+    /// Returns how the machine of this guest warden has ended the family, if it has.
+    pub(super) fn kill_by(&self, incarnation: Incarnation) -> Option<GuestKill> {
+        self.last_killed.filter(|(killer, _)| *killer == incarnation).map(|(_, kill)| kill)
     }
 
     /// Handles the restart of a node, which has killed all guest wardens on it.
@@ -234,6 +298,82 @@ impl Guests {
         );
         self.endpoint.close().await;
     }
+
+    /// Handles a change in the link state of this guest warden.
+    pub(super) fn on_link_state(
+        &mut self,
+        incarnation: Incarnation,
+        contact: LinkHealth,
+        transfers: &Transfers,
+    ) {
+        if contact != LinkHealth::Alive {
+            self.rebind_if_ip_changed(transfers);
+            // The message has no content, but forces an acknowledgement. Ignore the error for a dismissed guest warden.
+            let _ = self.send(incarnation, ToGuest::Pong);
+        }
+        let silence = self.get(incarnation).map_or(Duration::ZERO, |guest| guest.link.silence_duration());
+        if silence >= give_up_timeout(self.lease) {
+            tracing::warn!(?incarnation, ?silence, "giving up on an unresponsive guest warden");
+            self.last_timed_out = Some(incarnation);
+            self.declare_gone(incarnation);
+        }
+    }
+
+    /// Replies to a guest warden's probe, unless it has been dismissed.
+    pub(super) fn answer_probe(&self, incarnation: Incarnation) {
+        if let Some(guest) = self.get(incarnation) {
+            guest.send(ToGuest::Pong);
+            guest.link.on_probe_answered();
+        }
+    }
+
+    fn rebind_if_ip_changed(&self, transfers: &Transfers) {
+        if rebind_if_ip_changed(&self.endpoint) {
+            transfers.rebind_if_ip_changed();
+        }
+    }
+
+    /// Adds `ip` as an address at which to try reaching the guest wardens on `node`, because the agent has just reached
+    /// that node there.
+    pub(super) fn on_node_address(&self, node: &str, ip: IpAddr) {
+        for guest in self.iter().filter(|guest| guest.node == node) {
+            self.endpoint.add_candidate_address(&guest.connection, ip);
+        }
+    }
+
+    /// Probes a guest warden. The future fails unless it responds in time.
+    pub(super) fn probe(
+        &self,
+        guest: &Guest,
+        transfers: &Transfers,
+    ) -> impl Future<Output = Result<(), Elapsed>> + use<> {
+        self.rebind_if_ip_changed(transfers);
+        let (endpoint, connection) = (Rc::clone(&self.endpoint), guest.connection.clone());
+        let probed_at = Instant::now().into_std();
+        guest.send(ToGuest::Pong);
+        timeout(GUEST_PROBE_TIMEOUT, async move {
+            while endpoint.poll_last_acked_send_time(&connection).is_none_or(|sent| sent < probed_at) {
+                sleep(PROBE_POLL_INTERVAL).await;
+            }
+        })
+    }
+
+    /// Returns how the family has been lost with this guest.
+    pub(super) fn diagnose_loss(&self, guest: &Guest, wait: &SilentGuestWait, family: &Family) -> LossCause {
+        let (node, calls) = (guest.node.clone(), family.executed_calls());
+        let (silence, lease) = (guest.link.time_since_ack(), guest.link.lease);
+        match self.kill_by(guest.incarnation) {
+            Some(GuestKill::Signal(signal)) => LossCause::GuestSignal { node, signal },
+            Some(GuestKill::OutOfMemory) => LossCause::GuestOutOfMemory { node },
+            None if wait.is_interrupted(guest) => LossCause::Interrupted { node, silence },
+            None if self.last_timed_out == Some(guest.incarnation)
+                || guest.connection.close_reason() == Some(Closed::TimedOut) =>
+            {
+                LossCause::LeaseExpired { node, calls, silence, lease }
+            }
+            None => LossCause::GuestExited { node, calls },
+        }
+    }
 }
 
 async fn all_closed(connections: &[Connection]) {
@@ -244,3 +384,10 @@ async fn all_closed(connections: &[Connection]) {
 
 /// How long to wait for the guest warden of a lost family to close its connection. It may be dead or unreachable.
 const LOST_GUEST_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Timeout for a guest warden to acknowledge a liveness probe. It allows for a guest noticing an address change, and
+/// for retransmissions on a lossy link.
+const GUEST_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Interval between checks for the probe's acknowledgement.
+const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(2);

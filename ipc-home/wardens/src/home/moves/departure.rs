@@ -15,14 +15,13 @@ use migration::travel::layout::{self, InspectedAt, MappingObstacle};
 use migration::travel::pages::DirtyCriterion;
 use migration::travel::tracking::SharedWriteHistory;
 use migration::travel::uffd_events::UffdEvents;
-use tokio::sync::oneshot;
 
 use super::transfers::Transfers;
-use crate::bulk::{FinalRoundSummary, Source, TransferError};
+use crate::bulk::{FinalRoundSummary, PendingReply, Source};
 use crate::control::Sharing;
-use crate::home::error::MoveError;
 use crate::home::family::claims::{AloneMark, MigrationLocks};
 use crate::home::family::{Family, thaw};
+use crate::home::{CallStreams, MoveError, MoveResult};
 use crate::{describe, failpoints};
 
 /// The state of a migration whose source is home.
@@ -53,7 +52,7 @@ impl Departure {
 
     /// Locks the processes against migration by another warden, and chooses the address range that homing reserves in
     /// every process of the family.
-    pub(super) fn lock_and_reserve_region(&mut self, family: &mut Family) -> Result<(), MoveError> {
+    pub(super) fn lock_and_reserve_region(&mut self, family: &mut Family) -> MoveResult {
         let pid = family.context.pid;
         family.alone_mark = None;
         family.memory_sharers = family.find_departing(self.sharing)?;
@@ -78,7 +77,7 @@ impl Departure {
     }
 
     /// Starts tracking the writes of the running processes, and returns them as sources for pre-copy.
-    pub(crate) async fn start_write_tracking(&mut self, family: &Family) -> Result<Vec<Source>, MoveError> {
+    pub(crate) async fn start_write_tracking(&mut self, family: &Family) -> MoveResult<Vec<Source>> {
         let (site, mut sources) = (InspectedAt::HomeWriteTracked(family.memory_sharers.plan()), Vec::new());
         for pid in family.memory_sharers.pids.clone() {
             // Yield, because this thread also serves the connections.
@@ -96,13 +95,13 @@ impl Departure {
     }
 
     /// Freezes all processes, or none.
-    pub(crate) fn freeze(&mut self, family: &mut Family) -> Result<(), MoveError> {
+    pub(crate) fn freeze(&mut self, family: &mut Family) -> MoveResult {
         family.lease_mapped_files()?;
         self.freeze_all(family).inspect_err(|_| self.thaw())
     }
 
     /// Freezes the processes one at a time, including any that they start in the meantime.
-    fn freeze_all(&mut self, family: &mut Family) -> Result<(), MoveError> {
+    fn freeze_all(&mut self, family: &mut Family) -> MoveResult {
         let processes = &mut self.processes;
         loop {
             // A process that has joined the group since the start may be leaving alone.
@@ -137,7 +136,7 @@ impl Departure {
         family: &mut Family,
         transfers: &mut Transfers,
         transfer: u64,
-    ) -> Result<oneshot::Receiver<Result<FinalRoundSummary, TransferError>>, MoveError> {
+    ) -> MoveResult<PendingReply<FinalRoundSummary>> {
         family.lease_mapped_files()?;
         let reserved = family.reserved_region.ok_or(MoveError::NoReservedRegion)?;
         transfers.ensure_thread()?.begin_final_round(transfer);
@@ -191,7 +190,7 @@ impl Departure {
 
     /// Turns the processes into deputies once their bodies run at the guest. They drop their memory and execute the
     /// bodies' calls. If that fails, they are killed.
-    pub(super) fn become_deputies(&mut self, family: &mut Family) -> Result<(), MoveError> {
+    pub(crate) fn become_deputies(&mut self, family: &mut Family) -> MoveResult {
         let pids: Vec<LocalPid> = self.processes.iter().map(|process| process.pid).collect();
         // A deputy dies with this warden, so the records must exist first.
         family.mark_jobs(&pids);
@@ -207,12 +206,12 @@ impl Departure {
         })
     }
 
-    fn try_become_deputies(&mut self, family: &mut Family) -> Result<(), MoveError> {
+    fn try_become_deputies(&mut self, family: &mut Family) -> MoveResult {
         let processes = std::mem::take(&mut self.processes);
         let reserved_region = family.reserved_region.ok_or(MoveError::NoReservedRegion)?;
         failpoints::check_last_step("deputize")?;
         let mut deputy = family.new_deputy(reserved_region);
-        let adopt = |DepartingProcess { frozen, image, recovery_area: area, .. }| -> Result<(), MoveError> {
+        let adopt = |DepartingProcess { frozen, image, recovery_area: area, .. }| -> MoveResult {
             let ((frozen, image), area) = frozen.zip(image).zip(area).ok_or(MoveError::NotCaptured)?;
             let shadows = turn_into_deputy(frozen, &image, Some(&area), reserved_region, &family.waiter)?;
             Ok(deputy.adopt_process(&image, shadows)?)
@@ -222,15 +221,21 @@ impl Departure {
             deputy.policy.confine(policy);
         }
         family.deputy = Some(deputy);
-        family.given_up_for = None;
         family.update_sharer_record();
         Ok(())
     }
 }
 
+/// Discards the state of an aborted departure.
+pub(in crate::home) fn discard(transfers: &Transfers, family: &mut Family, calls: &mut CallStreams) {
+    transfers.stop_sending();
+    family.abort_departure();
+    calls.clear_deferred();
+}
+
 /// Checks that the family's shared memory and the processes that map it can leave home. The set of those processes is
 /// only final once all of them are frozen.
-fn check_shared_memory_users(family: &Family) -> Result<(), MoveError> {
+fn check_shared_memory_users(family: &Family) -> MoveResult {
     if !family.memory_sharers.shares_memory() {
         return Ok(());
     }
@@ -243,14 +248,14 @@ fn check_shared_memory_users(family: &Family) -> Result<(), MoveError> {
     reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))
 }
 
-fn read_movable_layout(pid: LocalPid, side: &InspectedAt) -> Result<Layout, MoveError> {
+fn read_movable_layout(pid: LocalPid, side: &InspectedAt) -> MoveResult<Layout> {
     require_movable(layout::read(pid, side)?)
 }
 
 /// Returns a layout unless it has an obstacle.
 pub(in crate::home) fn require_movable(
     (layout, obstacles): (Layout, Vec<MappingObstacle>),
-) -> Result<Layout, MoveError> {
+) -> MoveResult<Layout> {
     obstacles.into_iter().next().map_or(Ok(layout), |obstacle| Err(MoveError::UnmovableMapping(obstacle)))
 }
 

@@ -12,16 +12,14 @@ use tokio::time::sleep;
 
 use crate::bulk::{PagesThreadHandle, ProgressSnapshot, TransferProgress};
 use crate::control::FromWarden;
-use crate::home::event_loop::EventSender;
-use crate::home::events::Event;
-use crate::home::identity::WardenContext;
+use crate::home::{Event, EventSender, WardenContext};
 
 pub(in crate::home) struct Transfers {
     context: Rc<WardenContext>,
     events: EventSender,
     /// The memory transfer thread, once a transfer has needed it.
-    pub(crate) pages_thread: Option<PagesThreadHandle>,
-    pub(crate) progress: Arc<TransferProgress>,
+    pages_thread: Option<PagesThreadHandle>,
+    progress: Arc<TransferProgress>,
     /// The latest counters of the guest that the family is leaving.
     source_progress: Rc<Cell<Option<ProgressSnapshot>>>,
     last_id: u64,
@@ -50,21 +48,27 @@ impl Transfers {
 
     fn start_thread(&self) -> io::Result<PagesThreadHandle> {
         let WardenContext { key, settings, .. } = &*self.context;
-        let (key, progress) = (Arc::clone(key), Arc::clone(&self.progress));
-        let (bulk, mut mapping_requests) =
-            PagesThreadHandle::start(key, settings.ip, settings.udp_ports.clone(), settings.lease, progress)?;
         let events = self.events.clone();
-        tokio::task::spawn_local(async move {
-            while let Some(mapping_request) = mapping_requests.recv().await {
-                drop(events.send(Event::MappingRequest(mapping_request)));
-            }
-        });
-        Ok(bulk)
+        let forward = move |request| drop(events.send(Event::MappingRequest(request)));
+        PagesThreadHandle::start(key, settings, settings.lease, Arc::clone(&self.progress), forward)
     }
 
     pub(crate) fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
+    }
+
+    pub(crate) fn progress(&self) -> &Arc<TransferProgress> {
+        &self.progress
+    }
+
+    pub(crate) fn rebind_if_ip_changed(&self) {
+        self.pages_thread.iter().for_each(PagesThreadHandle::rebind_if_ip_changed);
+    }
+
+    /// Closes the connection, whose keep-alives would wake both wardens. The next transfer dials again.
+    pub(crate) fn stop_sending(&self) {
+        self.pages_thread.iter().for_each(PagesThreadHandle::stop_sending);
     }
 
     /// Stops receiving all memory transfers that have begun so far, and closes the files that they write to.

@@ -3,26 +3,21 @@
 
 pub(super) mod trips;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use machine::config::CAME_HOME_EXTENSION;
 use machine::pid::LocalPid;
 use machine::procfs;
 use migration::arrive::cgroups::MemoryPools;
-use tokio::time::{Instant, sleep_until};
 use transport::Epoch;
 
-use super::HomeWarden;
-use super::events::Event;
-use super::family::Family;
-use super::family::loss::LossCause;
-use super::identity::WardenContext;
-use crate::control::{CameHomeRecord, RecallCause, Sharing};
+use super::{Event, EventSender, Family, MoveError, WardenContext};
+use crate::control::{CameHomeRecord, RecallCause};
 use crate::cooldown::{self, ActiveCooldown, TripCost};
 use crate::describe;
 use crate::files::write_atomically;
-use crate::messages::ToGuest;
 use crate::size_claim::SizeClaim;
+use crate::timer::send_at;
 
 /// The state of automatic recalls: the pending cause and the outcome of earlier attempts.
 #[derive(Debug, Default)]
@@ -33,12 +28,20 @@ pub(super) struct AutoRecall {
     costly_trips: Option<(RecallCause, TripCost)>,
     /// The epoch that began with the last automatic recall.
     last_recall_epoch: Option<Epoch>,
-    /// Whether an automatic recall is in progress.
-    pub(super) is_in_progress: bool,
     /// After a failed recall, the time of the next attempt and the current backoff.
     retry_schedule: Option<(Instant, Duration)>,
     /// Home's memory that is reserved for the pending recall.
     memory_claim: Option<SizeClaim>,
+}
+
+/// A recall that is being performed.
+pub(super) struct Recall {
+    cause: RecallCause,
+    pub(super) need: String,
+    /// The processes that must stay at home for a while afterwards.
+    cooldown_pids: Vec<LocalPid>,
+    trip_cost: Option<TripCost>,
+    _memory_claim: Option<SizeClaim>,
 }
 
 impl AutoRecall {
@@ -96,125 +99,92 @@ impl AutoRecall {
         self.costly_trips.as_ref().filter(|(for_trips, _)| for_trips == cause).map(|(_, cost)| *cost)
     }
 
-    /// Records a failed recall and returns the time of the next attempt.
-    fn record_failure(&mut self) -> Instant {
-        let backoff =
-            self.retry_schedule.map_or(RECALL_BACKOFF_MIN, |(_, last)| (last * 2).min(RECALL_BACKOFF_MAX));
-        self.retry_schedule.insert((Instant::now() + backoff, backoff)).0
-    }
-}
-
-impl HomeWarden {
     /// Requests a recall for a family of `bytes` whose guest is running out of memory, unless that would exhaust home's
     /// memory and so endanger other programs.
-    pub(super) fn recall_for_memory(&mut self, bytes: u64) {
-        if self.auto_recall.is_pending()
-            || self.current_move.is_some()
-            || self.pause_if_reserved_away(MEMORY_NEED, true)
-        {
-            return;
-        }
-        let Some(claim) = self.claim_home_memory("recall", bytes) else {
+    pub(super) fn request_for_memory(&mut self, bytes: u64, family: &Family) {
+        let Some(claim) = claim_home_memory("recall", bytes, family) else {
             // The guest repeats its request.
             return tracing::debug!(bytes, "cannot reserve the home node's memory for the family");
         };
-        self.auto_recall.request(RecallCause::Need(MEMORY_NEED.into()), &self.family);
-        self.auto_recall.memory_claim = self.auto_recall.is_pending().then_some(claim);
+        self.request(RecallCause::Need(MEMORY_NEED.into()), family);
+        self.memory_claim = self.is_pending().then_some(claim);
     }
 
-    /// Reserves memory for the family's return if home can spare it. The workers of a pool ask at the same time.
-    /// A warden may hold one claim for each purpose.
-    pub(super) fn claim_home_memory(&self, purpose: &str, bytes: u64) -> Option<SizeClaim> {
-        let path = self.context.settings.control_socket.with_extension(format!("{purpose}.returning"));
-        let claim = SizeClaim::create(path).ok()?;
-        let total = claim.resize(bytes).ok()?;
-        (total < MemoryPools::of_process(self.family.representative_pid().get()).spare_bytes())
-            .then_some(claim)
-    }
-
-    /// Asks the guest to freeze the family if it is a task without a reservation at home, and returns whether it is. All its
-    /// threads must wait, because a mapped file may have changed.
-    fn pause_if_reserved_away(&mut self, need: &str, is_for_memory: bool) -> bool {
-        let mark = self.context.away_mark();
-        if !mark.exists() {
-            return false;
-        }
-        mark.record_pause(need, is_for_memory);
-        // A family with a direct channel cannot be frozen.
-        self.offloads.start_fallbacks(&self.guests);
-        if let Some(guest) = self.current_guest() {
-            guest.send(ToGuest::AwaitRecall { is_for_memory });
-        }
-        true
-    }
-
-    fn retry_recall_at(&self, due: Instant, cause: RecallCause) {
-        let events = self.inbox.sender.clone();
-        tokio::task::spawn_local(async move {
-            sleep_until(due).await;
-            drop(events.send(Event::RetryRecall(cause)));
-        });
-    }
-
-    /// Performs the pending recall, so that the blocked thread can make its call at home.
-    pub(super) async fn perform_recall(&mut self) {
-        let Some(cause) = self.auto_recall.pending_cause.take() else { return };
-        let _memory_claim = self.auto_recall.memory_claim.take();
-        let first = self.context.pid;
-        let (what, mut cooldown_pids) = match &cause {
-            RecallCause::Need(what) if self.family.representative_pid() == first => {
+    /// Begins the pending recall.
+    pub(super) fn take_pending(&mut self, family: &Family) -> Option<Recall> {
+        let (cause, first) = (self.pending_cause.take()?, family.context.pid);
+        let (need, cooldown_pids) = match &cause {
+            RecallCause::Need(what) if family.representative_pid() == first => {
                 (what.to_string(), vec![first])
             }
             // The first process has ended, and any of the others may have the need.
-            RecallCause::Need(what) => (what.to_string(), self.family.pids()),
+            RecallCause::Need(what) => (what.to_string(), family.pids()),
             RecallCause::Fork(parent) => (cause.to_string(), vec![LocalPid::new(*parent)]),
         };
-        let trip_cost = self.auto_recall.trip_cost(&cause);
-        if self.handoff_state.is_away() {
-            if self.pause_if_reserved_away(&what, false) {
-                let due = Instant::now() + RESERVATION_POLL_INTERVAL;
-                self.auto_recall.retry_schedule = Some((due, RESERVATION_POLL_INTERVAL));
-                return self.retry_recall_at(due, cause);
-            }
-            self.auto_recall.is_in_progress = true;
-            let returned = self.migrate_family(None, Sharing::Together).await;
-            self.auto_recall.is_in_progress = false;
-            if let Err(reason) = returned {
-                let reason = describe(reason);
-                tracing::warn!(%what, reason, "the family needs to return home, but the migration failed; will retry");
-                let due = self.auto_recall.record_failure();
-                if self.is_hold_deadlocked() {
-                    self.give_up_family(LossCause::HoldDeadlocked);
-                }
-                return self.retry_recall_at(due, cause);
-            }
-        }
+        let trip_cost = self.trip_cost(&cause);
+        Some(Recall { cause, need, cooldown_pids, trip_cost, _memory_claim: self.memory_claim.take() })
+    }
+
+    /// Postpones the recall of a task whose memory is not reserved at home yet.
+    pub(super) fn await_reservation(&mut self, recall: Recall, events: &EventSender) {
+        self.retry_after(RESERVATION_POLL_INTERVAL, recall.cause, events);
+    }
+
+    pub(super) fn on_failure(&mut self, recall: Recall, error: MoveError, events: &EventSender) {
+        let (what, reason) = (recall.need, describe(error));
+        tracing::warn!(%what, reason, "the family needs to return home, but the migration failed; will retry");
+        let backoff =
+            self.retry_schedule.map_or(RECALL_BACKOFF_MIN, |(_, last)| (last * 2).min(RECALL_BACKOFF_MAX));
+        self.retry_after(backoff, recall.cause, events);
+    }
+
+    fn retry_after(&mut self, backoff: Duration, cause: RecallCause, events: &EventSender) {
+        let due = self.retry_schedule.insert((Instant::now() + backoff, backoff)).0;
+        tokio::task::spawn_local(send_at(due, Event::RetryRecall(cause), events.clone()));
+    }
+
+    /// Starts the cooldown of a family that has come home in this epoch, and reports its return.
+    pub(super) fn on_success(&mut self, mut recall: Recall, epoch: Epoch, context: &WardenContext) {
         // The balancer must find the cooldown as soon as the agent has read the report.
-        cooldown_pids
-            .retain(|pid| *pid != first || procfs::is_alive(first, self.context.first_process.start_ticks));
-        let start = |pid| cooldown::start(self.context.wardens_dir(), pid, &what, trip_cost);
-        if let Err(error) = cooldown_pids.into_iter().try_for_each(start) {
+        let is_first_alive = || procfs::is_alive(context.pid, context.first_process.start_ticks);
+        recall.cooldown_pids.retain(|pid| *pid != context.pid || is_first_alive());
+        let start = |pid| cooldown::start(context.wardens_dir(), pid, &recall.need, recall.trip_cost);
+        if let Err(error) = recall.cooldown_pids.into_iter().try_for_each(start) {
             tracing::warn!(%error, "cannot record the program's cooldown");
         }
-        self.report_automatic_return(cause, false);
+        self.report_return(recall.cause, false, epoch, context);
     }
 
     /// Drops any pending recall, and tells the agent why the family has come home without its request.
-    pub(super) fn report_automatic_return(&mut self, cause: RecallCause, is_recovery: bool) {
-        let last_recall_epoch = Some(self.handoff_state.placement().epoch());
-        self.auto_recall = AutoRecall { last_recall_epoch, ..AutoRecall::default() };
+    pub(super) fn report_return(
+        &mut self,
+        cause: RecallCause,
+        is_recovery: bool,
+        epoch: Epoch,
+        context: &WardenContext,
+    ) {
+        *self = AutoRecall { last_recall_epoch: Some(epoch), ..AutoRecall::default() };
         let (uid, command) =
-            self.context.last_known_first_process().map(|first| (first.uids[0], first.comm)).unzip();
+            context.last_known_first_process().map(|first| (first.uids[0], first.comm)).unzip();
         let record = CameHomeRecord { command: command.unwrap_or_default(), cause, uid, is_recovery };
-        let report = self.context.settings.control_socket.with_extension(CAME_HOME_EXTENSION);
+        let report = context.settings.control_socket.with_extension(CAME_HOME_EXTENSION);
         if let Err(error) = write_atomically(&report, record.encode()) {
             tracing::warn!(%error, "cannot record why the program came home");
         }
     }
 }
 
+/// Reserves memory for the family's return if home can spare it. The workers of a pool ask at the same time.
+/// A warden may hold one claim for each purpose.
+pub(super) fn claim_home_memory(purpose: &str, bytes: u64, family: &Family) -> Option<SizeClaim> {
+    let path = family.context.settings.control_socket.with_extension(format!("{purpose}.returning"));
+    let claim = SizeClaim::create(path).ok()?;
+    let total = claim.resize(bytes).ok()?;
+    (total < MemoryPools::of_process(family.representative_pid().get()).spare_bytes()).then_some(claim)
+}
+
 /// The cause of a recall from a guest that is short of memory.
-const MEMORY_NEED: &str = "more memory than its guest has left";
+pub(super) const MEMORY_NEED: &str = "more memory than its guest has left";
 
 /// Interval at which a paused task checks whether its memory has been reserved at home.
 const RESERVATION_POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use ipc_home::guest::TripSummary;
 
+use super::AutoRecall;
 use crate::control::RecallCause;
 use crate::cooldown::TripCost;
-use crate::home::HomeWarden;
+use crate::home::Family;
 
 /// The guest's latest report of the family's remote accesses, and when it arrived.
 #[derive(Debug, Default)]
@@ -18,18 +19,22 @@ impl LatestTrips {
         let recent = self.0.filter(|(_, at)| at.elapsed() < REPORT_LIFETIME);
         recent.map_or(0, |(trips, _)| trip_percent(&trips))
     }
-}
 
-impl HomeWarden {
     /// Handles a report of the guest that has the family. Only a family that load balancing may place is recalled: one
     /// that is pinned, or whose home is drained, stays where it is.
-    pub(crate) fn on_trip_summary(&mut self, trips: TripSummary) {
-        self.latest_trips = LatestTrips(Some((trips, Instant::now())));
-        if self.family.detaches_new_processes
-            && self.current_move.is_none()
+    pub(crate) fn on_summary(
+        &mut self,
+        trips: TripSummary,
+        is_moving: bool,
+        family: &Family,
+        recall: &mut AutoRecall,
+    ) {
+        self.0 = Some((trips, Instant::now()));
+        if family.detaches_new_processes
+            && !is_moving
             && let Some((reason, cost)) = reason_to_return(&trips)
         {
-            self.auto_recall.request_for_trips(RecallCause::Need(reason.into()), cost, &self.family);
+            recall.request_for_trips(RecallCause::Need(reason.into()), cost, family);
         }
     }
 }

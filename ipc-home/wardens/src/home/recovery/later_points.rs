@@ -1,29 +1,31 @@
 //! Schedules new recovery points of a family while it stays at its guest.
 //!
 //! When the [schedule](handoff::point_schedule) has one due, home asks the guest for the family's size, and
-//! [takes the point](super::point_steps) if it is worth its cost.
+//! takes the point if it is worth its cost.
 
-use std::time::Instant;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use handoff::Incarnation;
-use handoff::point_schedule::{FamilySize, POINT_TIME_MAX, PointNeed, PointSchedule};
+use handoff::point_schedule::{FamilySize, PointNeed, PointSchedule};
 use ipc_home::deputy::Deputy;
 use machine::procfs;
+use migration::travel::image::FamilyImage;
 use tokio::task::JoinSet;
-use tokio::time::sleep_until;
 
-use super::RecoveryError;
 use super::kept_pages::KeptPages;
+use super::{Point, Recovery, RecoveryError, may_run_at_home, new_point_file};
+use crate::clocks::Clocks;
 use crate::files::TransientLock;
-use crate::home::HomeWarden;
-use crate::home::error::MoveError;
-use crate::home::events::Event;
-use crate::messages::ToGuest;
-use crate::point_store::StoreError;
+use crate::home::{Event, EventSender, Family, Guest, MoveError, MoveResult};
+use crate::messages::{PointRequest, ToGuest};
+use crate::point_store::{Destination, StoreError, StoredMemory};
+use crate::timer::send_at;
 use crate::{describe, failpoints};
 
 /// The state that outlasts a single point.
 pub(super) struct LaterPoints {
+    events: EventSender,
     schedule: PointSchedule,
     /// The coverage's count of changes when the schedule was last updated.
     change_count: u64,
@@ -43,10 +45,10 @@ enum Stage {
 }
 
 impl LaterPoints {
-    pub(super) fn new() -> LaterPoints {
+    pub(super) fn new(events: EventSender) -> LaterPoints {
         let now = Instant::now();
         let schedule = PointSchedule::new(now);
-        LaterPoints { schedule, change_count: 0, stage: Stage::Unscheduled, attempted_at: now }
+        LaterPoints { events, schedule, change_count: 0, stage: Stage::Unscheduled, attempted_at: now }
     }
 
     pub(super) fn on_coverage_ended(&mut self) {
@@ -59,41 +61,23 @@ impl LaterPoints {
     }
 }
 
-impl HomeWarden {
-    pub(in crate::home) fn is_point_due(&self) -> bool {
-        self.recovery.later_points.as_ref().is_some_and(|points| matches!(points.stage, Stage::Due(_)))
+impl Recovery {
+    pub(crate) fn is_point_due(&self) -> bool {
+        self.later_points.as_ref().is_some_and(|points| matches!(points.stage, Stage::Due(_)))
     }
 
-    fn point_need(&self) -> PointNeed {
-        match &self.recovery.point {
+    fn point_need(&self, deputy: Option<&Deputy>) -> PointNeed {
+        match &self.point {
             None => PointNeed::Uncovered,
-            Some(_) if self.family.deputy.as_ref().is_some_and(|deputy| deputy.coverage.has_appends()) => {
-                PointNeed::HasAppended
-            }
+            Some(_) if deputy.is_some_and(|deputy| deputy.coverage.has_appends()) => PointNeed::HasAppended,
             Some(point) => PointNeed::Refresh(point.taken_at),
         }
     }
 
-    /// Returns whether a point could succeed now. Whatever prevents it ends with an event.
-    fn is_ready_for_point(&self) -> bool {
-        let is_ready = |deputy: &Deputy| !deputy.is_empty() && deputy.is_ready_for_point();
-        self.current_move.is_none()
-            && self.handoff_state.placement().is_settled()
-            && self.current_guest().is_some_and(|guest| guest.link.is_in_contact())
-            && !self.offloads.is_in_use()
-            && !self.execs.has_waiting()
-            && !self.execs.has_in_flight()
-            && !self.auto_recall.has_failed()
-            && !self.last_exit.has_begun
-            && self.family.deputy.as_ref().is_some_and(is_ready)
-    }
-
-    /// Sets the timer for the next point, or asks for the family's size if that time has come.
-    pub(super) fn schedule_next_point(&mut self) {
-        let (now, need, guest) = (Instant::now(), self.point_need(), self.current_incarnation());
-        let (Some(points), Some(deputy)) = (&mut self.recovery.later_points, &self.family.deputy) else {
-            return;
-        };
+    /// Sets the timer for the next point. Returns true if that time has come, and the family's size is needed.
+    pub(crate) fn schedule_next_point(&mut self, deputy: &Deputy, guest: Option<&Guest>) -> bool {
+        let (now, need) = (Instant::now(), self.point_need(Some(deputy)));
+        let Some(points) = &mut self.later_points else { return false };
         let change_count = deputy.coverage.change_count();
         if std::mem::replace(&mut points.change_count, change_count) != change_count {
             points.schedule.on_change(now);
@@ -101,37 +85,33 @@ impl HomeWarden {
         let due = points.due_at(need);
         match points.stage {
             // The timer is not moved for each effect, but set again when it expires.
-            Stage::Waiting(expiry, _) if now < expiry && expiry <= due => return,
-            Stage::Measuring(asked) if Some(asked) == guest => return,
-            Stage::Due(_) => return,
+            Stage::Waiting(expiry, _) if now < expiry && expiry <= due => {}
+            Stage::Measuring(asked) if guest.is_some_and(|guest| guest.incarnation == asked) => {}
+            Stage::Due(_) => {}
             _ if now < due => {
-                let (mut timer, events) = (JoinSet::new(), self.inbox.sender.clone());
-                timer.spawn_local(async move {
-                    sleep_until(due.into()).await;
-                    drop(events.send(Event::PointTimer));
-                });
+                let mut timer = JoinSet::new();
+                timer.spawn_local(send_at(due, Event::PointTimer, points.events.clone()));
                 points.stage = Stage::Waiting(due, timer);
-                return;
             }
             _ => points.stage = Stage::Unscheduled,
         }
-        if let Some(guest) = guest.filter(|_| self.is_ready_for_point())
-            && self.guests.send(guest, ToGuest::Measure).is_ok()
-            && let Some(points) = &mut self.recovery.later_points
-        {
-            points.stage = Stage::Measuring(guest);
-        }
+        matches!(points.stage, Stage::Unscheduled)
+    }
+
+    pub(crate) fn ask_for_size(&mut self, guest: &Guest) {
+        guest.send(ToGuest::Measure);
+        self.later_points.iter_mut().for_each(|points| points.stage = Stage::Measuring(guest.incarnation));
     }
 
     /// Decides whether to take the point that is due, given the guest's reply to `Measure`.
-    pub(in crate::home) fn on_family_measured(&mut self, size: FamilySize, has_shared_memory: bool) {
-        let (now, need) = (Instant::now(), self.point_need());
+    pub(crate) fn on_measured(&mut self, size: FamilySize, has_shared_memory: bool, family: &Family) {
+        let (now, need) = (Instant::now(), self.point_need(family.deputy.as_ref()));
         let obstacle = match has_shared_memory {
             true => Some(StoreError::UnsupportedMemory.into()),
-            false => (!self.may_run_at_home()).then_some(RecoveryError::MayNotRunAtHome),
+            false => (!may_run_at_home(family)).then_some(RecoveryError::MayNotRunAtHome),
         };
         let is_awaited = |points: &&mut LaterPoints| matches!(points.stage, Stage::Measuring(_));
-        let Some(points) = self.recovery.later_points.as_mut().filter(is_awaited) else { return };
+        let Some(points) = self.later_points.as_mut().filter(is_awaited) else { return };
         points.stage = Stage::Unscheduled;
         if let Some(obstacle) = obstacle {
             points.attempted_at = now;
@@ -145,24 +125,28 @@ impl HomeWarden {
     }
 
     fn explain_missing_point(&mut self, reason: RecoveryError) {
-        if self.recovery.point.is_none() {
-            self.recovery.uncovered_for = Some(reason);
+        if self.point.is_none() {
+            self.uncovered_for = Some(reason);
         }
+    }
+
+    /// Returns the family's size if a point is due, which it then no longer is.
+    pub(crate) fn take_due_point(&mut self) -> Option<FamilySize> {
+        let stage = std::mem::replace(&mut self.later_points.as_mut()?.stage, Stage::Unscheduled);
+        if let Stage::Due(size) = stage { Some(size) } else { None }
     }
 
     /// Returns the right to take a point now, or postpones it. A user's points take turns, so that many families cannot
     /// fill home's link and disk with them. Small families have more turns, because the workers of a pool all need one
     /// at the same time.
-    fn take_turn(&mut self, size: FamilySize) -> Option<TransientLock> {
-        let uid = procfs::real_uid(self.family.representative_pid());
+    pub(crate) fn take_turn(&mut self, size: FamilySize, family: &Family) -> Option<TransientLock> {
+        let (uid, dir) = (procfs::real_uid(family.representative_pid()), family.context.wardens_dir());
         let turn = uid.and_then(|uid| {
             let count = if size.bytes <= SMALL_FAMILY_BYTES { SMALL_FAMILY_TURNS } else { 1 };
-            let take = |turn| {
-                TransientLock::try_take(self.context.wardens_dir().join(format!("{uid}-{turn}.point-turn")))
-            };
+            let take = |turn| TransientLock::try_take(dir.join(format!("{uid}-{turn}.point-turn")));
             (0..count).rev().find_map(|turn| take(turn).transpose()).transpose()
         });
-        let points = self.recovery.later_points.as_mut()?;
+        let points = self.later_points.as_mut()?;
         let now = Instant::now();
         match turn {
             Ok(Some(turn)) => return Some(turn),
@@ -173,36 +157,49 @@ impl HomeWarden {
         None
     }
 
-    /// Takes the point that is due, handling other events in the meantime.
-    pub(in crate::home) async fn take_point(&mut self) {
-        let Some(points) = &mut self.recovery.later_points else { return };
-        let Stage::Due(size) = std::mem::replace(&mut points.stage, Stage::Unscheduled) else { return };
-        if self.is_ready_for_point()
-            && let Some(turn) = self.take_turn(size)
-        {
-            let started = Instant::now();
-            let outcome = self.run_point(started + POINT_TIME_MAX, turn).await;
-            let (cost, has_succeeded) = (started.elapsed(), outcome.is_ok());
-            if let Some(points) = &mut self.recovery.later_points {
-                points.attempted_at = Instant::now();
-                points.schedule.on_attempt(points.attempted_at, size, cost, has_succeeded);
-            }
-            match outcome {
-                Ok(sent_bytes) => tracing::debug!(?cost, size.bytes, sent_bytes, "took a recovery point"),
-                Err(MoveError::Store(StoreError::Damaged)) => self.recovery.pages.stop_inheriting(),
-                Err(MoveError::Store(error)) => {
-                    // The useless pages may be what takes the room.
-                    if matches!(error, StoreError::NoSpace) && self.recovery.point.is_none() {
-                        self.recovery.pages = KeptPages::default();
-                    }
-                    self.explain_missing_point(error.into());
-                }
-                Err(error) => {
-                    tracing::debug!(?cost, reason = describe(error), "cannot take a recovery point")
-                }
-            }
+    /// Returns what to ask of the guest for a point, and where to store the pages that it sends.
+    pub(crate) fn plan_point(
+        &self,
+        transfer: u64,
+        family: &Family,
+    ) -> Result<(PointRequest, Destination), StoreError> {
+        let destination = match self.pages.written() {
+            Ok(memory) => Destination::Beside(Arc::clone(memory)),
+            Err(_) => new_point_file(transfer, family)?,
+        };
+        Ok((PointRequest { accepted_transfer: self.pages.inheritable_transfer() }, destination))
+    }
+
+    pub(crate) fn replace_point(
+        &mut self,
+        image: FamilyImage,
+        clocks: Option<Clocks>,
+        transfer: u64,
+        memory: StoredMemory,
+    ) {
+        self.point = Some(Point::new(image, clocks));
+        self.pages = KeptPages::of_later_point(transfer, memory);
+        (self.uncovered_for, self.memory_claim) = (None, None);
+    }
+
+    /// Records an attempt to take a point. Its outcome is the number of bytes that the guest has sent.
+    pub(crate) fn on_attempt(&mut self, size: FamilySize, cost: Duration, outcome: MoveResult<u64>) {
+        if let Some(points) = &mut self.later_points {
+            points.attempted_at = Instant::now();
+            points.schedule.on_attempt(points.attempted_at, size, cost, outcome.is_ok());
         }
-        self.update_recovery();
+        match outcome {
+            Ok(sent_bytes) => tracing::debug!(?cost, size.bytes, sent_bytes, "took a recovery point"),
+            Err(MoveError::Store(StoreError::Damaged)) => self.pages.stop_inheriting(),
+            Err(MoveError::Store(error)) => {
+                // The useless pages may be what takes the room.
+                if matches!(error, StoreError::NoSpace) && self.point.is_none() {
+                    self.pages = KeptPages::default();
+                }
+                self.explain_missing_point(error.into());
+            }
+            Err(error) => tracing::debug!(?cost, reason = describe(error), "cannot take a recovery point"),
+        }
     }
 }
 

@@ -5,20 +5,17 @@
 mod holders;
 mod kept_pages;
 mod later_points;
-mod point_steps;
 mod restore;
 
 use std::time::{Duration, Instant};
 
-use ipc_home::deputy::Uncovered;
+use ipc_home::deputy::{Deputy, Uncovered};
 use machine::procfs;
 use migration::travel::image::FamilyImage;
 
 use self::kept_pages::KeptPages;
 use self::later_points::LaterPoints;
-pub(super) use self::point_steps::PointAttempt;
-use super::HomeWarden;
-use super::error::MoveError;
+use super::{EventSender, Family, Guest, Migration, MoveError};
 use crate::clocks::Clocks;
 use crate::control::RecoveryStatus;
 use crate::describe;
@@ -39,8 +36,6 @@ pub(super) struct Recovery {
     memory_claim: Option<SizeClaim>,
     /// When the disk, and the files that the family has used, were last checked.
     checked_at: Option<Instant>,
-    /// Why a lost family has not been recovered.
-    pub(super) failure: Option<String>,
 }
 
 struct Point {
@@ -52,7 +47,7 @@ struct Point {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum RecoveryError {
+pub(super) enum RecoveryError {
     #[error(transparent)]
     Uncovered(#[from] Uncovered),
     #[error(transparent)]
@@ -74,6 +69,10 @@ impl Point {
 }
 
 impl Recovery {
+    pub(super) fn is_enabled(&self) -> bool {
+        self.later_points.is_some()
+    }
+
     pub(super) fn has_point(&self) -> bool {
         self.point.is_some()
     }
@@ -89,72 +88,38 @@ impl Recovery {
         let uncovered = || Some(RecoveryStatus::Uncovered(describe(self.uncovered_for.as_ref()?).into()));
         self.point.as_ref().map(|point| RecoveryStatus::CoveredSince(point.taken_unix_ms)).or_else(uncovered)
     }
-}
-
-impl HomeWarden {
-    /// Returns whether the memory that home is about to send becomes a recovery point.
-    pub(super) fn departs_with_point(&self) -> bool {
-        self.family.deputy.is_none() && self.family.recovery_dir().is_some() && self.may_run_at_home()
-    }
-
-    /// Starts to store the memory of a departure, unless recovery is off or the family could not run at home.
-    pub(super) fn start_departure_point(&self, transfer: u64) -> Option<(PointWriter, PendingMemory)> {
-        if !self.departs_with_point() {
-            return None;
-        }
-        self.new_point_file(transfer)
-            .and_then(|destination| Ok(PointWriter::start(destination)?))
-            .inspect_err(|error| tracing::info!(%error, "the family leaves without a recovery point"))
-            .ok()
-    }
-
-    fn new_point_file(&self, transfer: u64) -> Result<Destination, StoreError> {
-        let settings = &self.context.settings;
-        let dir = self.family.recovery_dir().ok_or(StoreError::NoSpace)?;
-        let uid = procfs::real_uid(self.family.representative_pid())?;
-        Ok(Destination::NewFile(DiskQuota::new(dir, uid, &settings.control_socket, transfer)?))
-    }
 
     /// Starts recovery for a family whose processes have just become deputies.
-    pub(super) fn start_recovery(
-        &mut self,
-        image: FamilyImage,
-        transfer: u64,
-        memory: Option<PendingMemory>,
-    ) {
+    pub(super) fn start(&mut self, departure: &mut Migration, family: &mut Family, events: &EventSender) {
         // The program may have been confined during pre-copy.
-        let may_run_at_home = self.may_run_at_home();
-        let Some(deputy) = &mut self.family.deputy else { return };
-        deputy.start_coverage(&image);
-        self.recovery = Recovery { later_points: Some(LaterPoints::new()), ..Recovery::default() };
-        match memory.filter(|_| may_run_at_home) {
+        let may_run_at_home = may_run_at_home(family);
+        let Some(deputy) = &mut family.deputy else { return };
+        deputy.start_coverage(departure.image());
+        *self = Recovery { later_points: Some(LaterPoints::new(events.clone())), ..Recovery::default() };
+        match departure.take_point_memory().filter(|_| may_run_at_home) {
             Some(memory) => {
-                self.recovery.point = Some(Point::new(image, None));
-                self.recovery.pages = KeptPages::of_departure(transfer, memory);
+                self.point = Some(Point::new(departure.image().clone(), None));
+                self.pages = KeptPages::of_departure(departure.transfer(), memory);
             }
-            None if may_run_at_home => self.drop_point(Uncovered::NoPoint.into()),
-            None => self.drop_point(RecoveryError::MayNotRunAtHome),
+            None if may_run_at_home => self.drop_point(Uncovered::NoPoint.into(), deputy),
+            None => self.drop_point(RecoveryError::MayNotRunAtHome, deputy),
         }
-        self.update_recovery();
     }
 
-    fn may_run_at_home(&self) -> bool {
-        self.family.may_come_home() && !self.context.away_mark().exists()
-    }
-
-    /// Frees the point once it is useless, and schedules the next. This must follow every event, so that no direct
-    /// channel is missed.
-    pub(super) fn update_recovery(&mut self) {
-        let Some(deputy) = self.family.deputy.as_mut().filter(|_| self.recovery.later_points.is_some())
-        else {
-            return;
-        };
-        if self.offloads.is_in_use() && deputy.coverage.check().is_ok() {
+    /// Frees the point once it is useless, or before the disk is full.
+    pub(super) fn update(
+        &mut self,
+        deputy: &mut Deputy,
+        has_channels: bool,
+        guest: Option<&Guest>,
+        is_lost: bool,
+    ) {
+        if has_channels && deputy.coverage.check().is_ok() {
             deputy.coverage.end("a direct channel");
         }
-        let is_check_due = self.recovery.checked_at.is_none_or(|at| at.elapsed() >= FILE_CHECK_INTERVAL);
-        let stored = self.recovery.pages.poll().map_err(RecoveryError::from);
-        if self.recovery.point.is_some() {
+        let is_check_due = self.checked_at.is_none_or(|at| at.elapsed() >= FILE_CHECK_INTERVAL);
+        let stored = self.pages.poll().map_err(RecoveryError::from);
+        if self.point.is_some() {
             if is_check_due {
                 deputy.check_covered_files();
                 if holders::has_active_parent(deputy) {
@@ -162,37 +127,52 @@ impl HomeWarden {
                 }
             }
             if let Err(error) = stored.and(deputy.coverage.check().map_err(RecoveryError::from)) {
-                self.drop_point(error);
+                self.drop_point(error, deputy);
             }
         }
         if is_check_due {
-            self.recovery.checked_at = Some(Instant::now());
-            self.free_disk_if_short();
-        }
-        self.schedule_next_point();
-    }
-
-    /// Gives up the family's stored pages before the disk is full, unless they are about to be needed.
-    fn free_disk_if_short(&mut self) {
-        let is_needed = self.handoff_state.placement().is_lost() || self.guest_silence().is_some();
-        if !is_needed && self.recovery.pages.written().is_ok_and(|memory| memory.is_disk_short()) {
-            self.recovery.pages = KeptPages::default();
-            self.drop_point(StoreError::NoSpace.into());
+            self.checked_at = Some(Instant::now());
+            let is_needed_soon = is_lost || guest.is_some_and(|guest| !guest.link.is_in_contact());
+            if !is_needed_soon && self.pages.written().is_ok_and(|memory| memory.is_disk_short()) {
+                self.pages = KeptPages::default();
+                self.drop_point(StoreError::NoSpace.into(), deputy);
+            }
         }
     }
 
-    fn drop_point(&mut self, reason: RecoveryError) {
+    fn drop_point(&mut self, reason: RecoveryError, deputy: &mut Deputy) {
         tracing::debug!(reason = describe(&reason), "the family is not covered");
-        if let Some(deputy) = &mut self.family.deputy {
-            deputy.coverage.end_for(Uncovered::NoPoint);
-        }
-        if let Some(later_points) = &mut self.recovery.later_points {
-            later_points.on_coverage_ended();
-        }
-        self.recovery.pages.on_coverage_ended();
-        (self.recovery.point, self.recovery.memory_claim) = (None, None);
-        self.recovery.uncovered_for = Some(reason);
+        deputy.coverage.end_for(Uncovered::NoPoint);
+        self.later_points.iter_mut().for_each(LaterPoints::on_coverage_ended);
+        self.pages.on_coverage_ended();
+        (self.point, self.memory_claim, self.uncovered_for) = (None, None, Some(reason));
     }
+}
+
+/// Returns whether the memory that home is about to send becomes a recovery point.
+pub(super) fn departs_with_point(family: &Family) -> bool {
+    family.deputy.is_none() && family.recovery_dir().is_some() && may_run_at_home(family)
+}
+
+/// Starts to store the memory of a departure, unless recovery is off or the family could not run at home.
+pub(super) fn start_departure_point(transfer: u64, family: &Family) -> Option<(PointWriter, PendingMemory)> {
+    if !departs_with_point(family) {
+        return None;
+    }
+    new_point_file(transfer, family)
+        .and_then(|destination| Ok(PointWriter::start(destination)?))
+        .inspect_err(|error| tracing::info!(%error, "the family leaves without a recovery point"))
+        .ok()
+}
+
+fn new_point_file(transfer: u64, family: &Family) -> Result<Destination, StoreError> {
+    let dir = family.recovery_dir().ok_or(StoreError::NoSpace)?;
+    let uid = procfs::real_uid(family.representative_pid())?;
+    Ok(Destination::NewFile(DiskQuota::new(dir, uid, &family.context.settings.control_socket, transfer)?))
+}
+
+fn may_run_at_home(family: &Family) -> bool {
+    family.may_come_home() && !family.context.away_mark().exists()
 }
 
 /// The shortest interval between two checks of the files that a covered family has used. Only the check at a recovery is

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ipc_home::deputy::{Deputy, Uncovered};
 use machine::pid::LocalPid;
@@ -12,75 +12,77 @@ use machine::sys::ptrace::ERESTARTNOHAND;
 use migration::back::truncated::write_pages_within_files;
 use migration::travel::image::{FamilyImage, ThreadImage};
 
-use super::RecoveryError;
 use super::holders::has_active_holder;
+use super::{Recovery, RecoveryError, may_run_at_home};
 use crate::bulk::PageSink;
-use crate::control::RecallCause;
-use crate::home::HomeWarden;
-use crate::home::error::MoveError;
-use crate::home::moves::steps::CLOCK_CATCH_UP_MAX;
-use crate::home::recall::AutoRecall;
-use crate::{cooldown, describe};
+use crate::home::moves::CLOCK_CATCH_UP_MAX;
+use crate::home::recall::claim_home_memory;
+use crate::home::{Family, Guest, HandoffState, Loss, MoveError, MoveResult, PendingExecs, StagingMappings};
 
-impl HomeWarden {
-    /// Gives up a silent guest before its lease expires, if the family could be recovered.
-    pub(in crate::home) fn give_up_silent_guest_if_covered(&mut self) {
-        let Some(guest) = self.current_guest() else { return };
-        let (incarnation, silence) = (guest.incarnation, guest.link.silence_duration());
-        if self.recovery.patience(silence).is_none_or(|patience| silence < patience)
-            || self.handoff_state.placement().destination().is_some()
-        {
-            return;
-        }
+impl Recovery {
+    /// Returns whether to give up a silent guest before its lease expires, because the family could be recovered.
+    pub(crate) fn should_give_up(&mut self, guest: &Guest, family: &mut Family) -> bool {
+        let silence = guest.link.silence_duration();
         // A guest that is given up in vain could still have answered.
-        if self.claim_memory_for_point().is_ok() && self.family.deputy.as_mut().is_some_and(can_undo) {
-            self.guests.declare_gone(incarnation);
-        }
+        self.patience(silence).is_some_and(|patience| silence >= patience)
+            && self.claim_memory(family).is_ok()
+            && family.deputy.as_mut().is_some_and(can_undo)
     }
 
-    /// Lets a lost family continue at home if it is covered, and returns whether it does.
-    pub(in crate::home) async fn recover(&mut self) -> bool {
-        let is_enabled = self.recovery.later_points.is_some();
-        let Some(guest) = self.current_guest().filter(|_| is_enabled) else { return false };
-        let (incarnation, node) = (guest.incarnation, guest.node.clone());
-        let age_s = match self.run_from_point().await {
-            Ok(age) => age.as_secs(),
-            Err(error) => {
-                self.recovery.failure = Some(describe(error));
-                return false;
-            }
-        };
-        self.guests.dismiss(incarnation, self.handoff_state.placement().issued_epoch_max());
-        let cause = format!("recovery from the loss of {node}, which has set it back by {age_s} s");
-        let wait = self.silent_guest.take();
-        self.end_wait_for_guest(wait, &format!("continues at home, after {cause}"));
-        self.finish_homecoming();
-        // A guest that has killed the family may do so again.
-        if self.guests.last_killed.is_some_and(|(killer, _)| killer == incarnation)
-            && let Err(error) = cooldown::start(self.context.wardens_dir(), self.context.pid, &cause, None)
-        {
-            tracing::warn!(%error, "cannot record the program's cooldown");
+    /// Checks that a lost family may continue from its point.
+    pub(crate) fn check_coverage(
+        &mut self,
+        family: &Family,
+        loss: &Loss,
+        execs: &PendingExecs,
+    ) -> Result<(), RecoveryError> {
+        if self.point.is_none() {
+            return Err(self.uncovered_for.take().unwrap_or(Uncovered::NoPoint.into()));
         }
-        self.report_automatic_return(RecallCause::Need(cause.into()), true);
-        self.agents.activity_watcher.notify();
-        true
+        if loss.has_lost_sharer() || family.deputy.as_ref().is_none_or(Deputy::is_empty) {
+            return Err(MoveError::FamilyEnded.into());
+        }
+        if execs.has_in_flight() {
+            return Err(Uncovered::Effect("a new program").into());
+        }
+        if may_run_at_home(family) { Ok(()) } else { Err(RecoveryError::MayNotRunAtHome) }
+    }
+
+    /// Checks the conditions of a recovery that are worth waiting for: the point's pages, memory, and home's clocks.
+    pub(crate) fn check_resources(&mut self, family: &Family) -> Result<(), RecoveryError> {
+        self.claim_memory(family)?;
+        let clocks =
+            self.point.as_ref().and_then(|point| point.clocks).zip(family.context.family_clocks().ok());
+        let lead = clocks.map_or(Duration::ZERO, |(of_point, own)| of_point.max_lead_over(own));
+        if lead.is_zero() || lead > CLOCK_CATCH_UP_MAX { Ok(()) } else { Err(RecoveryError::ClocksBehind) }
+    }
+
+    fn claim_memory(&mut self, family: &Family) -> Result<(), RecoveryError> {
+        self.point.as_ref().ok_or(Uncovered::NoPoint)?;
+        let bytes = self.pages.written()?.bytes();
+        let claim = self.memory_claim.take().or_else(|| claim_home_memory("point", bytes, family));
+        self.memory_claim = Some(claim.ok_or(RecoveryError::NoMemory)?);
+        Ok(())
     }
 
     /// Restores the point and lets the family run. Returns the age of the point.
-    async fn run_from_point(&mut self) -> Result<Duration, RecoveryError> {
-        self.wait_until_restorable().await?;
-        // No event is handled from here on, so the checks stay true.
-        let point = self.recovery.point.take().ok_or(Uncovered::NoPoint)?;
-        let deputy = self.family.deputy.as_mut().ok_or(MoveError::NoDeputies)?;
+    pub(crate) fn restore(
+        &mut self,
+        family: &mut Family,
+        staging: &mut StagingMappings,
+        handoff: &mut HandoffState,
+    ) -> Result<Duration, RecoveryError> {
+        let point = self.point.take().ok_or(Uncovered::NoPoint)?;
+        let deputy = family.deputy.as_mut().ok_or(MoveError::NoDeputies)?;
         stop_deputies(deputy, &point.image)?;
         deputy.rewind_to_point(&point.image)?;
         // A process may have been killed at home since the point.
         let pids = point.image.processes.iter().map(|process| process.pid);
         let pids: Vec<_> = pids.filter(|pid| deputy.is_alive(pid.to_local_at_home())).collect();
-        let memory = Arc::clone(self.recovery.pages.written()?);
+        let memory = Arc::clone(self.pages.written()?);
         for home_pid in pids {
             let pid = home_pid.to_local_at_home();
-            let sink = self.staging.prepare_page_target(pid, memory.plan(home_pid)?, &mut self.family)?;
+            let sink = staging.prepare_page_target(pid, memory.plan(home_pid)?, family)?;
             memory.read(home_pid, |runs, data| match sink.accepts(runs) {
                 true => write_pages_within_files(pid, &sink.memory, runs, data),
                 false => Err(io::ErrorKind::PermissionDenied.into()),
@@ -91,69 +93,14 @@ impl HomeWarden {
                 .for_each(|thread| reset_time_left(pid, thread, &sink));
         }
         // This comes last, so that a recovery which fails leaves the files as they were.
-        let deputy = self.family.deputy.as_mut().ok_or(MoveError::NoDeputies)?;
+        let deputy = family.deputy.as_mut().ok_or(MoveError::NoDeputies)?;
         if has_active_holder(deputy) {
             return Err(Uncovered::SharedFile.into());
         }
         deputy.undo_file_changes()?;
-        self.handoff_state.commit_recovery()?;
-        self.family.restore_processes(point.image)?;
+        handoff.commit_recovery()?;
+        family.restore_processes(point.image)?;
         Ok(point.taken_at.elapsed())
-    }
-
-    fn claim_memory_for_point(&mut self) -> Result<(), RecoveryError> {
-        self.recovery.point.as_ref().ok_or(Uncovered::NoPoint)?;
-        let bytes = self.recovery.pages.written()?.bytes();
-        let claim = self.recovery.memory_claim.take().or_else(|| self.claim_home_memory("point", bytes));
-        self.recovery.memory_claim = Some(claim.ok_or(RecoveryError::NoMemory)?);
-        Ok(())
-    }
-
-    fn check_clocks_of_point(&self) -> Result<(), RecoveryError> {
-        let clocks = self
-            .recovery
-            .point
-            .as_ref()
-            .and_then(|point| point.clocks)
-            .zip(self.family.context.family_clocks().ok());
-        let lead = clocks.map_or(Duration::ZERO, |(of_point, own)| of_point.max_lead_over(own));
-        if lead.is_zero() || lead > CLOCK_CATCH_UP_MAX { Ok(()) } else { Err(RecoveryError::ClocksBehind) }
-    }
-
-    /// Waits until the point is written and home has memory for it. The deputies can be killed meanwhile.
-    async fn wait_until_restorable(&mut self) -> Result<(), RecoveryError> {
-        self.check_coverage()?;
-        self.adoptions.on_migration(true);
-        // A migration home that the loss has prevented may hold memory too.
-        self.auto_recall = AutoRecall::default();
-        self.staging.free_all(&mut self.family, &self.transfers);
-        let started = Instant::now();
-        loop {
-            self.check_coverage()?;
-            let Err(obstacle) = self.claim_memory_for_point().and_then(|()| self.check_clocks_of_point())
-            else {
-                return Ok(());
-            };
-            let has_sigint = |deputy: &Deputy| !deputy.threads.awaiting_signal(libc::SIGINT).is_empty();
-            if started.elapsed() >= WAIT_MAX || self.family.deputy.as_ref().is_some_and(has_sigint) {
-                return Err(obstacle);
-            }
-            self.run_until(tokio::time::sleep(POLL_INTERVAL), |_| None).await;
-        }
-    }
-
-    fn check_coverage(&mut self) -> Result<(), RecoveryError> {
-        self.update_recovery();
-        if self.recovery.point.is_none() {
-            return Err(self.recovery.uncovered_for.take().unwrap_or(Uncovered::NoPoint.into()));
-        }
-        if self.lost_sharer.is_some() || self.family.deputy.as_ref().is_none_or(Deputy::is_empty) {
-            return Err(MoveError::FamilyEnded.into());
-        }
-        if self.execs.has_in_flight() {
-            return Err(Uncovered::Effect("a new program").into());
-        }
-        if self.may_run_at_home() { Ok(()) } else { Err(RecoveryError::MayNotRunAtHome) }
     }
 }
 
@@ -188,7 +135,7 @@ fn reset_time_left(pid: LocalPid, ThreadImage { registers, .. }: &ThreadImage, s
 }
 
 /// Ends the calls in progress, and checks that the deputies can take over the image's threads and signals.
-fn stop_deputies(deputy: &mut Deputy, image: &FamilyImage) -> Result<(), MoveError> {
+fn stop_deputies(deputy: &mut Deputy, image: &FamilyImage) -> MoveResult {
     deputy.recall()?;
     let (unmatched, unstopped) = (deputy.unmatched_threads(image), deputy.threads.unstopped());
     if !unmatched.is_empty() {
@@ -199,8 +146,3 @@ fn stop_deputies(deputy: &mut Deputy, image: &FamilyImage) -> Result<(), MoveErr
     }
     Ok(deputy.check_signal_queue_space(image)?)
 }
-
-/// How long a lost family waits for home's memory or disk.
-const WAIT_MAX: Duration = Duration::from_secs(600);
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
