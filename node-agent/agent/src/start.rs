@@ -34,6 +34,7 @@ use crate::flows::FlowSampler;
 use crate::forward::ForwardingQuotas;
 use crate::identity::MachineIdentity;
 use crate::jobs::Jobs;
+use crate::jobs::away::AwayTasks;
 use crate::log::EventLog;
 use crate::moves::ActiveMoves;
 use crate::node::addresses::{self, AddressState};
@@ -202,6 +203,7 @@ pub(super) fn build_agent(
         moves: ActiveMoves::default(),
         memory_shortage: Default::default(),
         jobs,
+        away_tasks: AwayTasks::default(),
         forwarding_quotas: ForwardingQuotas::default(),
         flow_sampler: FlowSampler::default(),
         ports: None,

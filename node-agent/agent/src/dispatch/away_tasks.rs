@@ -17,17 +17,17 @@ use crate::mover::MoveCommand;
 impl Agent {
     /// Takes the next step for each such task.
     pub(super) fn advance_away_tasks(&mut self) {
-        self.jobs.update_away_marks(&mut self.programs);
-        if self.jobs.away_tasks.is_empty() || !self.jobs.is_cluster_state_current() {
+        self.away_tasks.update_marks(&self.jobs, &mut self.programs);
+        if self.away_tasks.is_empty() || !self.jobs.is_cluster_state_current() {
             return;
         }
         // A warden may still be executing a migration that an earlier agent has started.
         let by_wardens = self.programs.families.away_or_moving().filter(|family| family.status.moving);
         let moving: BTreeSet<_> =
             by_wardens.map(|family| family.status.process).chain(self.moves.families()).collect();
-        for action in self
-            .with_jobs(|jobs, context| jobs.advance_away_tasks(context, |process| moving.contains(&process)))
-        {
+        for action in self.with_away_tasks(|away, jobs, context| {
+            away.advance(jobs, context, |process| moving.contains(&process))
+        }) {
             match action {
                 AwayAction::Migrate { process, to, reason } => {
                     _ = self.start_automatic_move(process, node_number(to), reason)
@@ -43,15 +43,16 @@ impl Agent {
         process: &Process,
         order: &MoveCommand,
     ) -> Result<Option<Command>, Failure> {
-        self.jobs.update_away_marks(&mut self.programs);
+        self.away_tasks.update_marks(&self.jobs, &mut self.programs);
         let (first, to) = (self.programs.first_process_of(process), self.peers.id_of(&order.to)?);
-        self.with_jobs(|jobs, context| jobs.reserve_for_move(context, &first, to, order.dry_run)).map_err(
-            |reason| {
-                let what = format!("cannot move {} ({}) to {}", process.pid, process.comm, order.to);
-                Failure::new(ExitCode::Refused, what, reason)
-                    .with_advice("choose another node, or try again when a task there has ended")
-            },
-        )
+        self.with_away_tasks(|away, jobs, context| {
+            away.reserve_for_move(jobs, context, &first, to, order.dry_run)
+        })
+        .map_err(|reason| {
+            let what = format!("cannot move {} ({}) to {}", process.pid, process.comm, order.to);
+            Failure::new(ExitCode::Refused, what, reason)
+                .with_advice("choose another node, or try again when a task there has ended")
+        })
     }
 
     /// Moves a reservation, and then handles the user's request again.

@@ -72,8 +72,8 @@ impl Agent {
                 let first = self.programs.first_process_of(&process);
                 let explanation =
                     self.with_balancer(|balancer, context| balancer.explain(context, pid, &first));
-                let without_memory =
-                    self.with_jobs(|jobs, context| jobs.nodes_without_memory(context, &first));
+                let without_memory = self
+                    .with_away_tasks(|away, jobs, context| away.nodes_without_memory(jobs, context, &first));
                 let query = why::PlacementQuery::new(
                     &self.programs,
                     &self.peers,

@@ -22,6 +22,7 @@ use crate::error::AgentError;
 use crate::event::Event;
 use crate::flows::FlowSampler;
 use crate::forward::ForwardingQuotas;
+use crate::jobs::away::AwayTasks;
 use crate::jobs::{Context, Jobs};
 use crate::log::{EventLog, EventSubject, LogEntry};
 use crate::mover;
@@ -66,6 +67,7 @@ pub struct Agent {
     pub(crate) balancer: Balancer,
     pub(crate) memory_shortage: MemoryShortage,
     pub(crate) jobs: Jobs,
+    pub(crate) away_tasks: AwayTasks,
     pub(crate) forwarding_quotas: ForwardingQuotas,
     pub(crate) flow_sampler: FlowSampler,
     /// The state for publishing this node's ports; `None` if the directory for ports could not be created.
@@ -211,7 +213,7 @@ impl Agent {
                 self.execute_peer_actions();
                 self.consensus.publish_address(&self.node.me, &self.events);
                 self.follow_ca_rotation();
-                if !self.jobs.away_tasks.is_empty() {
+                if !self.away_tasks.is_empty() {
                     self.advance_away_tasks();
                 }
                 self.with_jobs(Jobs::reconcile);
@@ -290,7 +292,7 @@ impl Agent {
         self.reporter.load_history.push(report.sample.cpu_percent);
         self.reporter.report = report;
         self.memory_shortage.relieve(&self.reporter.report.bodies, &self.programs.supervisor);
-        self.with_jobs(Jobs::check_waiting_away_tasks);
+        self.with_away_tasks(AwayTasks::check_waiting);
         self.advance_away_tasks();
         self.with_jobs(Jobs::on_second);
         for leaving in self.moves.leaving_home().filter_map(machine::procfs::process) {
@@ -357,9 +359,22 @@ impl Agent {
 
     /// Calls `operation` with the job manager and a view of the agent's current state.
     fn with_jobs<T>(&mut self, operation: impl FnOnce(&mut Jobs, &Context<'_>) -> T) -> T {
-        // Use the current disk state, which may be newer than the last report.
-        let sample = NodeLoadSample { disk_fails: self.is_disk_failing(), ..self.reporter.report.sample };
-        operation(&mut self.jobs, &Context { peers: &self.peers, programs: &self.programs, load: sample })
+        let (load, returning_bytes) = (self.current_load(), self.away_tasks.returning_bytes());
+        operation(
+            &mut self.jobs,
+            &Context { peers: &self.peers, programs: &self.programs, load, returning_bytes },
+        )
+    }
+
+    fn with_away_tasks<T>(&mut self, operation: impl FnOnce(&mut AwayTasks, &Jobs, &Context<'_>) -> T) -> T {
+        let (load, returning_bytes) = (self.current_load(), self.away_tasks.returning_bytes());
+        let context = Context { peers: &self.peers, programs: &self.programs, load, returning_bytes };
+        operation(&mut self.away_tasks, &self.jobs, &context)
+    }
+
+    /// Returns the last report's load with the current state of the disk.
+    fn current_load(&self) -> NodeLoadSample {
+        NodeLoadSample { disk_fails: self.is_disk_failing(), ..self.reporter.report.sample }
     }
 
     /// Returns whether disk errors keep jobs from starting here: writing a task record has failed, or writing the Raft

@@ -205,7 +205,7 @@ impl Jobs {
             if capacity.id == self.me.id {
                 for bytes in [&mut capacity.memory.other_use_bytes, &mut capacity.resources.memory_used_bytes]
                 {
-                    *bytes = bytes.saturating_add(self.returning.total_bytes());
+                    *bytes = bytes.saturating_add(context.returning_bytes);
                 }
             }
             capacity.runs_other_version = runs_current_version(context.peers, capacity.id) == Some(false);

@@ -91,8 +91,6 @@ pub(super) struct Jobs {
     replica_freshness: watch::Receiver<ReplicaFreshness>,
     /// The tasks that this node runs or is about to claim.
     local_tasks: BTreeMap<TaskId, LocalTask>,
-    pub(super) away_tasks: away::AwayTasks,
-    returning: away::ReturningExcess,
     /// Whether any guest process has a lower `oom_score_adj` than it arrived with.
     has_protected_guests: bool,
     starter: ParentStarter,
@@ -120,6 +118,8 @@ pub(super) struct Context<'a> {
     pub(super) programs: &'a ProcessRegistry,
     /// Current resource sample of this node.
     pub(super) load: NodeLoadSample,
+    /// The memory that this home keeps for returning tasks, beyond their reservations.
+    pub(super) returning_bytes: u64,
 }
 
 /// State of a task whose home is this node.
@@ -195,8 +195,6 @@ impl Jobs {
             replica_freshness: freshness::watch_freshness(handle.clone(), me.clone()),
             local_tasks: BTreeMap::new(),
             starter: ParentStarter::new(options.homing_exe.clone(), options.dirs.wardens_dir()),
-            away_tasks: away::AwayTasks::default(),
-            returning: away::ReturningExcess::default(),
             has_protected_guests: false,
             unsent_ends: Vec::new(),
             short_tasks: ShortTaskStreak::default(),

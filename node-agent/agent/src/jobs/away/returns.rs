@@ -12,7 +12,7 @@ use super::{Context, host_of};
 
 /// For each returning task, its memory beyond its reservation, and until when that is kept.
 #[derive(Debug, Default)]
-pub(crate) struct ReturningExcess(BTreeMap<ProcessId, (u64, Instant)>);
+pub(super) struct ReturningExcess(BTreeMap<ProcessId, (u64, Instant)>);
 
 impl ReturningExcess {
     /// Keeps memory for a task whose reservation is about to move home.
@@ -26,12 +26,12 @@ impl ReturningExcess {
         self.0.get(process).map_or(0, |(bytes, _)| *bytes)
     }
 
-    pub(crate) fn total_bytes(&self) -> u64 {
+    pub(super) fn total_bytes(&self) -> u64 {
         self.0.values().map(|(bytes, _)| *bytes).fold(0, u64::saturating_add)
     }
 
     /// Releases the memory of the tasks that have arrived, or whose return has not started in time.
-    pub(crate) fn expire(&mut self, context: &Context<'_>) {
+    pub(super) fn expire(&mut self, context: &Context<'_>) {
         let now = Instant::now();
         self.0.retain(|process, (_, until)| {
             let family = context.programs.families.by_first_process(process);
