@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks that the agent's modules follow the layers of the architecture page, and that no object has grown too large."""
+"""Checks that the agent's modules follow their layers, that no object is too large, and that nothing decides by a message's words."""
 
 import re
 import sys
@@ -10,15 +10,17 @@ from pathlib import Path
 AGENT = Path("node-agent/agent/src")
 WARDENS = Path("ipc-home/wardens/src")
 ARCHITECTURE = Path("docs/internals/architecture.md")
+PRODUCT = [Path(name) for name in ("transport", "migration", "ipc-home", "node-agent", "tui")]
+RELEASED_TEXTS = Path("migration/machine/src/reason/released.rs")
 
 # The most methods of one type that may take `&mut self`.
-MUTATING_METHODS_MAX = 55
+MUTATING_METHODS_MAX = 50
 
 
 def sources(root: Path) -> Iterator[tuple[Path, str]]:
     """Yields the product's files below root, without their tests and comments."""
     for path in sorted(root.rglob("*.rs")):
-        if not {"target", "tests", "tests.rs", "fuzz.rs"} & set(path.parts):
+        if not {"target", "tests", "tests.rs", "fuzz.rs", "reference"} & set(path.parts):
             text = path.read_text().split("#[cfg(test)]\nmod tests {")[0]
             yield path, re.sub(r"(?m)^ *//.*", "", text)
 
@@ -58,14 +60,29 @@ def check_objects(root: Path) -> Iterator[str]:
     counts: Counter[str] = Counter()
     for _, text in sources(root):
         for name, body in re.findall(r"(?ms)^impl(?:<[^\n]*?>)? (?:\w+::)*(\w+)(?:<[^\n]*>)? \{\n(.*?)^\}", text):
-            counts[name] += len(re.findall(r"\(\s*&(?:'\w+ )?mut self\b", body))
+            counts[name] += len(re.findall(r"\(\s*&(?:'\w+ )?mut self\s*[,)]", body))
     for name, count in counts.items():
         if count > MUTATING_METHODS_MAX:
             yield f"{root}: {count} methods can change all of `{name}`; move them to parts that own their state"
 
 
+def check_text_matching() -> Iterator[str]:
+    files = [found for root in PRODUCT for found in sources(root) if found[0] != RELEASED_TEXTS]
+    phrase = r'"[^"\n]*[A-Za-z]{2},? [a-z]{2}[^"\n]*"'
+    constant = rf"const (\w+_\w+): &str =\s+{phrase}"
+    constants = [name for _, text in files for name in re.findall(constant, text)]
+    words = rf"&?(?:format!\()?(?:{phrase}|(?:\w+::)*(?:{'|'.join(constants)})\b)"
+    search = r"\.(?:contains|starts_with|ends_with|strip_prefix|strip_suffix|r?split_once|r?find)\("
+    in_message = rf"\b(?:note|reason|refusal|obstacle){search}(?!\"; \")|\.to_string\(\)\.contains\("
+    matching = rf"{search}\s*{words}|[=!]= \[?{words}|^ *{words} (?:=>|\|)|{in_message}"
+    for path, text in files:
+        for found in re.finditer(matching, text, re.MULTILINE):
+            line = text.count("\n", 0, found.start()) + 1
+            yield f"{path}:{line}: `{found[0].strip()}` depends on a message's words; match on its ReasonCode"
+
+
 def main() -> int:
-    faults = [*check_layers(), *check_objects(AGENT), *check_objects(WARDENS)]
+    faults = [*check_layers(), *check_objects(AGENT), *check_objects(WARDENS), *check_text_matching()]
     for fault in faults:
         print(fault, file=sys.stderr)
     return 1 if faults else 0

@@ -67,7 +67,7 @@ pub fn serialize_truncated_list<S: Serializer>(reasons: &[String], encoder: S) -
 pub const TEXT_BYTES_MAX: usize = 2048;
 
 /// Maximum number of error explanations that [`truncate_reasons`] keeps in a list.
-const ERROR_REASONS_MAX: usize = 64;
+pub const ERROR_REASONS_MAX: usize = 64;
 
 /// Marker appended to truncated text.
 const ELLIPSIS: &str = "…";

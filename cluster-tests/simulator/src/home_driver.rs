@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use handoff::decide::{self, HomeAction, HomeEvent};
 use handoff::replies::ReplyCache;
 use handoff::{HandoffReply, HandoffRequest, Incarnation, Location};
+use machine::reason::ReasonCode;
 use protocol::control::{FromWarden, MoveReport};
 use transport::Epoch;
 
@@ -223,7 +224,12 @@ impl Home {
                     let reason = format!("{reason:?}").into();
                     self.finish_request(
                         ctx,
-                        FromWarden::Failed { reason, still_runs: true, is_obstacle: false },
+                        FromWarden::Failed {
+                            reason,
+                            still_runs: true,
+                            is_obstacle: false,
+                            code: ReasonCode::Other,
+                        },
                     );
                 }
                 HomeAction::FamilyLost(_) => self.on_family_lost(ctx),

@@ -2,6 +2,7 @@
 
 use handoff::decide::{self, HomeEvent};
 use handoff::{HandoffReply, HandoffRequest, Location};
+use machine::reason::ReasonCode;
 use protocol::control::FromWarden;
 
 use super::body::Body;
@@ -51,7 +52,12 @@ impl Home {
         self.restored_point = Some(point);
         self.finish_request(
             ctx,
-            FromWarden::Failed { reason: "lost".into(), still_runs: true, is_obstacle: false },
+            FromWarden::Failed {
+                reason: "lost".into(),
+                still_runs: true,
+                is_obstacle: false,
+                code: ReasonCode::Other,
+            },
         );
         let lost_epoch = self.warden.placement().epoch();
         self.decide(ctx, HomeEvent::PointRestored);

@@ -3,6 +3,7 @@
 use handoff::decide::{HomeAction, HomeEvent};
 use handoff::lease::keep_alive;
 use handoff::{Incarnation, Location};
+use machine::reason::ReasonCode;
 use protocol::control::{FromWarden, ToWarden};
 
 use super::agent;
@@ -31,7 +32,7 @@ impl Home {
             return reply_to(
                 ctx,
                 requester,
-                FromWarden::Failed { reason, still_runs: false, is_obstacle: false },
+                FromWarden::Failed { reason, still_runs: false, is_obstacle: false, code: ReasonCode::Other },
             );
         }
         let to = match message {
@@ -73,9 +74,11 @@ impl Home {
             Some(_) if ctx.has_bug(Bug::AskerIsForgotten) && self.requester.is_some() => {
                 self.requester = Some(requester)
             }
-            Some(reason) => {
-                reply_to(ctx, requester, FromWarden::Failed { reason, still_runs: true, is_obstacle: false })
-            }
+            Some(reason) => reply_to(
+                ctx,
+                requester,
+                FromWarden::Failed { reason, still_runs: true, is_obstacle: false, code: ReasonCode::Other },
+            ),
             None => self.requester = Some(requester),
         }
         self.execute_actions(ctx, actions);

@@ -4,6 +4,7 @@ use handoff::decide::{self, HomeEvent};
 use handoff::lease::{body_lost_timeout, keep_alive};
 use handoff::replies::ReplyCache;
 use handoff::{HandoffRequest, Incarnation, Location};
+use machine::reason::ReasonCode;
 use protocol::control::FromWarden;
 use transport::Epoch;
 
@@ -90,7 +91,10 @@ impl Home {
             self.dismiss(ctx, incarnation, epoch);
         }
         let reason = format!("the program has exited: {job:?}").into();
-        self.finish_request(ctx, FromWarden::Failed { reason, still_runs: false, is_obstacle: false });
+        self.finish_request(
+            ctx,
+            FromWarden::Failed { reason, still_runs: false, is_obstacle: false, code: ReasonCode::Other },
+        );
     }
 
     /// Discards all state because the home node has died.

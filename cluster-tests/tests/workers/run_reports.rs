@@ -46,6 +46,7 @@ fn a_run_sees_the_free_cores_of_open_nodes() {
     });
     let why = shell.why(pid);
     assert!(why["holds"][0]["fix"].as_str().is_some_and(|fix| fix.contains("--cores")), "{why}");
+    assert_eq!(why["holds"][0]["code"], "shared_file", "{why}");
     shell.stop();
     let report = String::from_utf8(running.finish(wait_timeout()).unwrap().stderr).unwrap();
     for part in ["on 1 node,", "gain: 1.0 ", "mapped a file for writing", "secret", "homing run --cores"] {

@@ -5,6 +5,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use machine::reason::{Reason, ReasonCode};
 use migration::cpu::CpuFeatures;
 use serde::{Deserialize, Serialize};
 use transport::text::Text;
@@ -182,19 +183,13 @@ pub struct KernelRequirements {
     pub rseq_bytes: u32,
 }
 
-/// The start of the reason for refusing a move because another move includes the same process.
-pub const ALREADY_MIGRATING_REASON: &str = "busy: another move is already migrating process";
-
-/// A part of the reason for refusing any move, even one home, because the family's guest is silent.
-pub const SILENT_GUEST_REASON: &str = "has not answered for";
-
 /// A warden's reply to an agent.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum FromWarden {
     /// Reply to `Prepare`: the family can migrate.
     Offer(Offer),
     /// Reply to `Prepare` or `Recall`: the reasons why the family cannot migrate. The program was not affected.
-    Refused(Vec<Text>),
+    Refused(#[serde(with = "machine::reason::as_texts")] Vec<Reason>),
     /// Progress report, sent during a migration and while a large family is being inspected.
     Progress {
         /// Pre-copy round, from 1; 0 before the first.
@@ -216,6 +211,9 @@ pub enum FromWarden {
         /// Whether the frozen program has turned out to be unable to migrate, so that trying again would not help.
         #[serde(default, with = "added")]
         is_obstacle: bool,
+        /// The kind of the reason.
+        #[serde(default, with = "added")]
+        code: ReasonCode,
     },
     /// Reply to `Status`.
     Status(WardenStatus),

@@ -2,7 +2,8 @@
 //!
 //! The legacy encoding is the header of a [frame](transport::frame). The current encoding is its tail, which releases
 //! of the legacy encoding ignore. A receiver therefore needs no state, and replies in the encoding of the request. A
-//! frame with neither header nor tail is the reply to a request that the receiver does not know.
+//! frame with neither header nor tail is the reply to a request that the receiver does not know. A reply in the current
+//! encoding can have [additions](Message::encode_additions) in its header, which releases up to 0.3.0 ignore.
 //!
 //! | sender | how it chooses the encoding |
 //! |---|---|
@@ -13,6 +14,7 @@
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncWrite};
 use transport::frame::{FrameError, Reader, Writer};
+use transport::text::ERROR_REASONS_MAX;
 use transport::version::FIRST_MSGPACK_VERSION;
 use transport::wire::{self, WireError, extensible, stored};
 
@@ -64,18 +66,28 @@ pub trait Message: Sized {
     /// See [`wire::encode`].
     fn encode_legacy(&self) -> Result<Vec<u8>, WireError>;
 
+    /// Returns what a variant has gained that has no place for another field.
+    fn encode_additions(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    /// Completes a reply with its additions, if they can be read.
+    fn decode_additions(&mut self, _bytes: &[u8]) {}
+
     /// Returns whether the message is within the size limit in both encodings.
     fn fits_size_limit(&self) -> bool {
         self.encode_current().is_ok() && self.encode_legacy().is_ok()
     }
 }
 
-/// Implements [`Message`] for a type, with these functions for its legacy encoding.
+/// Implements [`Message`] for a type, with these functions for its legacy encoding, and any further methods.
 /// `Message`, `WireError`, `extensible` and `stored` must be in scope.
 #[macro_export]
 macro_rules! message {
-    ($type:ty, $decode_legacy:path, $encode_legacy:path) => {
+    ($type:ty, $decode_legacy:path, $encode_legacy:path $(, { $($methods:tt)* })?) => {
         impl Message for $type {
+            $($($methods)*)?
+
             fn decode_current(bytes: &[u8]) -> Result<$type, WireError> {
                 if stored::has_marker(bytes) { stored::decode(bytes) } else { extensible::decode(bytes) }
             }
@@ -96,7 +108,19 @@ macro_rules! message {
 }
 
 message!(ToWarden, wire::decode, encode_bincode);
-message!(FromWarden, wire::decode, encode_bincode);
+message!(FromWarden, wire::decode, encode_bincode, {
+    fn encode_additions(&self) -> Vec<u8> {
+        let FromWarden::Refused(reasons) = self else { return Vec::new() };
+        let codes = reasons.iter().take(ERROR_REASONS_MAX).map(|reason| reason.code);
+        extensible::encode(&codes.collect::<Vec<_>>()).unwrap_or_default()
+    }
+
+    fn decode_additions(&mut self, bytes: &[u8]) {
+        if let (FromWarden::Refused(reasons), Ok(codes)) = (self, extensible::decode::<Vec<_>>(bytes)) {
+            reasons.iter_mut().zip(codes).for_each(|(reason, code)| reason.code = code);
+        }
+    }
+});
 
 /// Encodes a message that needs no conversion for the legacy encoding.
 ///
@@ -121,7 +145,8 @@ pub async fn send(
             writer.send_raw(&message.encode_legacy().map_err(FrameError::HeaderEncoding)?, &[]).await
         }
         Encoding::MessagePack => {
-            writer.send_raw(&[], &message.encode_current().map_err(FrameError::HeaderEncoding)?).await
+            let current = message.encode_current().map_err(FrameError::HeaderEncoding)?;
+            writer.send_raw(&message.encode_additions(), &current).await
         }
     }
 }
@@ -149,7 +174,10 @@ pub async fn recv_reply<T: Message>(
     let reply = match (legacy.is_empty(), current.is_empty()) {
         (true, true) => return Err(FrameError::UnsupportedRequest),
         (false, true) => T::decode_legacy(&legacy),
-        (_, false) => T::decode_current(&current),
+        (_, false) => T::decode_current(&current).map(|mut reply| {
+            reply.decode_additions(&legacy);
+            reply
+        }),
     };
     reply.map(Some).map_err(FrameError::HeaderEncoding)
 }

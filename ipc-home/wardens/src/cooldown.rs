@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use machine::config::{files_with_extension, home_warden_file};
 use machine::pid::LocalPid;
 use machine::procfs;
+use machine::reason::{Reason, ReasonCode, released};
 
 use self::backoff::Cooldown;
 use crate::files::write_atomically;
@@ -31,7 +32,7 @@ pub struct ActiveCooldown {
     /// Set if the process came home only because it was slow. Such a cooldown applies to load balancing alone.
     pub trip_cost: Option<TripCost>,
     elapsed_s: u64,
-    what: String,
+    what: Reason,
 }
 
 impl ActiveCooldown {
@@ -58,7 +59,7 @@ impl ActiveCooldown {
 pub(crate) fn start(
     wardens_dir: &Path,
     pid: LocalPid,
-    what: &str,
+    (what, is_for_home_shared): (&str, bool),
     trip_cost: Option<TripCost>,
 ) -> io::Result<()> {
     remove_stale_files(wardens_dir);
@@ -67,23 +68,21 @@ pub(crate) fn start(
     let cooldown = Cooldown::next_after(read_cooldown(&file).map(|(cooldown, ..)| cooldown), unix_time());
     let cost = trip_cost.map(|cost| format!("{TRIP_COST_PREFIX}{} {} ", cost.accesses_per_s, cost.percent));
     let (until, duration) = (cooldown.until.as_secs(), cooldown.duration.as_secs());
-    write_atomically(&file, format!("{}{until} {duration} {what}", cost.unwrap_or_default()))
+    write_atomically(
+        &file,
+        format!("{}{until} {duration} {what}\n{is_for_home_shared}", cost.unwrap_or_default()),
+    )
 }
 
 /// Returns why not even a manual migration may send this process away yet.
-pub(crate) fn describe_remaining(wardens_dir: &Path, pid: LocalPid) -> Option<String> {
+pub(crate) fn describe_remaining(wardens_dir: &Path, pid: LocalPid) -> Option<Reason> {
     let ActiveCooldown { remaining_s, elapsed_s, what, .. } =
         ActiveCooldown::of_process(wardens_dir, pid).filter(|cooldown| cooldown.trip_cost.is_none())?;
-    Some(format!("{REFUSAL_PREFIX}{elapsed_s} s ago, for {what}; it can be moved again in {remaining_s} s"))
-}
-
-/// Returns how to avoid another return, if a home warden's refusal is a cooldown that leaving alone has caused.
-#[must_use]
-pub fn advice_for(refusal: &str) -> Option<&'static str> {
-    let cause = refusal.strip_prefix(REFUSAL_PREFIX)?;
-    let is_for_leaving_alone = HOME_SHARED_CAUSES.iter().any(|phrase| cause.contains(phrase));
-    is_for_leaving_alone
-        .then_some("then move it together with its sharers: without --alone, while all are at home")
+    Some(what.map(|what| {
+        format!(
+            "it came home by itself {elapsed_s} s ago, for {what}; it can be moved again in {remaining_s} s"
+        )
+    }))
 }
 
 fn cooldown_file(wardens_dir: &Path, pid: LocalPid) -> Option<PathBuf> {
@@ -102,7 +101,7 @@ fn remove_stale_files(wardens_dir: &Path) {
 }
 
 /// Reads a process's latest migration cooldown and its reason from the cooldown file.
-fn read_cooldown(file: &Path) -> Option<(Cooldown, Option<TripCost>, String)> {
+fn read_cooldown(file: &Path) -> Option<(Cooldown, Option<TripCost>, Reason)> {
     let text = fs::read_to_string(file).ok()?;
     let (trip_cost, text) = match text.strip_prefix(TRIP_COST_PREFIX) {
         Some(text) => {
@@ -118,30 +117,25 @@ fn read_cooldown(file: &Path) -> Option<(Cooldown, Option<TripCost>, String)> {
     let mut fields = text.splitn(3, ' ');
     let mut seconds = || fields.next()?.parse().ok().map(Duration::from_secs);
     let cooldown = Cooldown { until: seconds()?, duration: seconds()? };
-    Some((cooldown, trip_cost, fields.next()?.to_owned()))
+    let rest = fields.next()?;
+    let what = match rest.rsplit_once('\n') {
+        Some((what, "true")) => ReasonCode::HomeSharedCooldown.because(what),
+        Some((what, "false")) => ReasonCode::Cooldown.because(what),
+        _ => released::cooldown_code(rest).because(rest),
+    };
+    Some((cooldown, trip_cost, what))
 }
 
 fn unix_time() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// Extension of a cooldown file, which holds the end time and the duration in seconds, and the reason.
+/// Extension of a cooldown file, which holds the end time and the duration in seconds, and the reason. A second line,
+/// which releases up to 0.3.0 lack, says whether that was shared memory that had stayed at home.
 const COOLDOWN_EXTENSION: &str = "stay";
 
 /// Start of a cooldown file that has the two figures of a [`TripCost`] before its other fields.
 const TRIP_COST_PREFIX: &str = "trips ";
-
-const REFUSAL_PREFIX: &str = "it came home by itself ";
-
-/// Parts of the causes that a guest reports only for shared memory that stays at home.
-const HOME_SHARED_CAUSES: [&str; 6] = [
-    " on shared memory",
-    " not wholly in shared memory",
-    "an access to shared memory",
-    "code in shared memory",
-    "in both private and shared memory",
-    "shared memory that others use",
-];
 
 #[cfg(test)]
 mod tests {
@@ -153,10 +147,11 @@ mod tests {
         let (parent, child) = (std::os::unix::process::parent_id(), std::process::id());
         let stale_file = home_warden_file(wardens_dir.path(), child, u64::MAX, COOLDOWN_EXTENSION);
         fs::write(&stale_file, "1 60 mmap").unwrap();
-        start(wardens_dir.path(), LocalPid::new(parent), "a fork", None).unwrap();
+        start(wardens_dir.path(), LocalPid::new(parent), ("a fork", false), None).unwrap();
         assert!(
             describe_remaining(wardens_dir.path(), LocalPid::new(parent))
                 .unwrap()
+                .to_string()
                 .contains("for a fork; it can be moved again in")
         );
         assert_eq!(describe_remaining(wardens_dir.path(), LocalPid::new(child)), None);
@@ -167,11 +162,11 @@ mod tests {
     fn costly_trips_refuse_no_manual_migration() {
         let (dir, pid) = (tempfile::tempdir().unwrap(), LocalPid::own());
         let cost = Some(TripCost { accesses_per_s: 583, percent: 82 });
-        start(dir.path(), pid, "583 accesses/s", cost).unwrap();
+        start(dir.path(), pid, ("583 accesses/s", false), cost).unwrap();
         assert_eq!(ActiveCooldown::of_process(dir.path(), pid).unwrap().trip_cost, cost);
         assert_eq!(describe_remaining(dir.path(), pid), None);
 
-        start(dir.path(), pid, "trips 1 2", None).unwrap();
+        start(dir.path(), pid, ("trips 1 2", false), None).unwrap();
         assert!(ActiveCooldown::of_process(dir.path(), pid).unwrap().remaining_s > 60);
         assert!(describe_remaining(dir.path(), pid).is_some());
     }
@@ -179,14 +174,15 @@ mod tests {
     #[test]
     fn only_returns_for_memory_that_stays_at_home_advise_moving_together() {
         let (dir, pid) = (tempfile::tempdir().unwrap(), LocalPid::own());
-        let has_advice = |what| {
-            start(dir.path(), pid, what, None).unwrap();
-            advice_for(&describe_remaining(dir.path(), pid).unwrap()).is_some()
-        };
-        assert!(
-            has_advice("`rep movsb` on shared memory") && has_advice("an AVX instruction on shared memory")
-        );
-        assert!(!has_advice("shmget") && !has_advice("shared memory that others open"));
-        assert_eq!(advice_for("some of its code in shared memory"), None);
+        let code = || describe_remaining(dir.path(), pid).unwrap().code;
+        for (is_for_home_shared, expected) in
+            [(true, ReasonCode::HomeSharedCooldown), (false, ReasonCode::Cooldown)]
+        {
+            start(dir.path(), pid, ("`rep movsb` on shared memory", is_for_home_shared), None).unwrap();
+            assert_eq!(code(), expected);
+        }
+        let released = format!("{} 60 `rep movsb` on shared memory", unix_time().as_secs() + 60);
+        fs::write(cooldown_file(dir.path(), pid).unwrap(), released).unwrap();
+        assert_eq!(code(), ReasonCode::HomeSharedCooldown);
     }
 }

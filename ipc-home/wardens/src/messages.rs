@@ -325,6 +325,8 @@ pub(super) enum ToHome {
     ComeHome {
         /// Description of the call or feature that needs home.
         what: Text,
+        /// Whether that is a use of shared memory that has stayed at home.
+        is_for_home_shared: bool,
     },
     /// The reply to `Release`: the IDs of the shared memory objects that the guest has freed.
     Released(Vec<u64>),

@@ -4,6 +4,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use transport::text;
+use transport::wire::added;
+
+use crate::reason::{Reason, ReasonCode};
 
 /// The exit codes of `homing` itself. A program started by `run` replaces `homing`, so its own exit code is never
 /// translated.
@@ -55,13 +58,46 @@ pub struct Failure {
     pub why: Vec<String>,
     /// Advice for the user, if there is any.
     pub next: Option<String>,
+    /// The code of the first reason, if its sender has given one.
+    #[serde(default, with = "added")]
+    pub stated_cause: ReasonCode,
 }
 
 impl Failure {
     /// Creates a failure with one reason.
     #[must_use]
     pub fn new(code: ExitCode, what: impl Into<String>, why: impl fmt::Display) -> Failure {
-        Failure { code, what: what.into(), why: vec![why.to_string()], next: None }
+        Failure::with_reasons(code, what, [ReasonCode::Other.because(why.to_string())])
+    }
+
+    /// Creates a failure with any number of reasons that have no codes.
+    #[must_use]
+    pub fn with_texts(code: ExitCode, what: impl Into<String>, why: Vec<String>) -> Failure {
+        Failure { code, what: what.into(), why, next: None, stated_cause: ReasonCode::Other }
+    }
+
+    /// Creates a failure with any number of reasons.
+    #[must_use]
+    pub fn with_reasons(
+        code: ExitCode,
+        what: impl Into<String>,
+        why: impl IntoIterator<Item = Reason>,
+    ) -> Failure {
+        let mut why = why.into_iter().peekable();
+        let stated_cause = why.peek().map_or(ReasonCode::Other, |reason| reason.code);
+        Failure { stated_cause, ..Failure::with_texts(code, what, why.map(String::from).collect()) }
+    }
+
+    /// Returns the first reason.
+    #[must_use]
+    pub fn reason(&self) -> Option<Reason> {
+        self.why.first().map(|text| self.stated_cause.or_released(text).because(text))
+    }
+
+    /// Returns whether the first reason is of this kind.
+    #[must_use]
+    pub fn is_because(&self, code: ReasonCode) -> bool {
+        self.reason().is_some_and(|reason| reason.code == code)
     }
 
     /// Creates a failure whose reason is an error with its chain of causes.

@@ -19,6 +19,7 @@ pub mod mark;
 pub mod pid;
 pub mod priority;
 pub mod procfs;
+pub mod reason;
 pub mod remote_addr;
 pub mod runs;
 pub mod security_label;

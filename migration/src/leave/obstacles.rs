@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use machine::pid::{KernelPid, LocalPid};
 use machine::procfs::{self, ResourceLimits, StoppedProcess};
+use machine::reason::{Reason, ReasonCode};
 use rustix::process::Resource;
 use syscalls::vocabulary::{CloneFlags, Route, Special};
 
@@ -19,22 +20,28 @@ use crate::process::reserved_region::{SLOT_BYTES, SLOTS_MAX};
 ///
 /// # Errors
 /// Fails if `/proc/PID` cannot be read because the process has exited.
-pub fn find(pid: LocalPid) -> io::Result<Vec<String>> {
+pub fn find(pid: LocalPid) -> io::Result<Vec<Reason>> {
     let task = pid.to_string();
     let mut reasons = Vec::new();
     if let Some(tracer) = procfs::tracer(pid) {
         let name = procfs::command(tracer).unwrap_or_default();
-        reasons.push(format!("it is traced by process {tracer} ({name}); detach that tracer first"));
+        reasons.push(
+            ReasonCode::Traced
+                .because(format!("it is traced by process {tracer} ({name}); detach that tracer first")),
+        );
     }
     if procfs::state_letter(&task)? == 'T' {
-        reasons.push(format!("it is stopped; continue it first: kill -CONT {pid}"));
+        reasons
+            .push(ReasonCode::Stopped.because(format!("it is stopped; continue it first: kill -CONT {pid}")));
     }
     let status = read_status(pid)?;
     reasons.extend(self_imposed_obstacles(pid, &status)?);
-    reasons.extend(namespace_obstacles(pid, &status)?.into_iter().map(str::to_owned));
+    reasons.extend(namespace_obstacles(pid, &status)?);
     for tid in procfs::threads(pid)? {
         if waits_for_vfork(pid, tid) {
-            reasons.push(format!("its thread {tid} {VFORK_REASON}"));
+            reasons.push(ReasonCode::Vfork.because(format!(
+                "its thread {tid} waits until a child of vfork(2) has started its program; try again then"
+            )));
         }
     }
     if reasons.is_empty()
@@ -48,21 +55,24 @@ pub fn find(pid: LocalPid) -> io::Result<Vec<String>> {
 /// Returns an obstacle because of which the process must not even be stopped, since a transfer that the stop interrupts
 /// could not be continued. It may have arisen during the pre-copy.
 #[must_use]
-pub fn find_before_freeze(pid: LocalPid) -> Option<&'static str> {
+pub fn find_before_freeze(pid: LocalPid) -> Option<Reason> {
     let status = read_status(pid).ok()?;
     let has_no_room = is_near_memory_limit(&ResourceLimits::read(pid).ok()?, &status);
-    thread_obstacles(&status).first().copied().or(has_no_room.then_some(MEMORY_LIMIT_REASON))
+    thread_obstacles(&status)
+        .into_iter()
+        .next()
+        .or(has_no_room.then(|| ReasonCode::ResourceLimit.because(MEMORY_LIMIT_REASON)))
 }
 
 /// Returns the obstacles to check again once the process is frozen, since they may have arisen during the pre-copy.
 ///
 /// # Errors
 /// See [`find`].
-pub fn find_while_frozen(pid: impl KernelPid) -> io::Result<Vec<String>> {
+pub fn find_while_frozen(pid: impl KernelPid) -> io::Result<Vec<Reason>> {
     let pid = pid.local();
     let status = read_status(pid)?;
     let mut reasons = frozen_obstacles(pid, &status)?;
-    reasons.extend(namespace_obstacles(pid, &status)?.into_iter().map(str::to_owned));
+    reasons.extend(namespace_obstacles(pid, &status)?);
     Ok(reasons)
 }
 
@@ -70,11 +80,11 @@ pub fn find_while_frozen(pid: impl KernelPid) -> io::Result<Vec<String>> {
 ///
 /// # Errors
 /// See [`find`].
-pub fn find_for_checkpoint(pid: LocalPid) -> io::Result<Vec<String>> {
+pub fn find_for_checkpoint(pid: LocalPid) -> io::Result<Vec<Reason>> {
     frozen_obstacles(pid, &read_status(pid)?)
 }
 
-fn frozen_obstacles(pid: LocalPid, status: &str) -> io::Result<Vec<String>> {
+fn frozen_obstacles(pid: LocalPid, status: &str) -> io::Result<Vec<Reason>> {
     let mut reasons = self_imposed_obstacles(pid, status)?;
     reasons.extend(clone_vm::find_child_vm_sharer(pid).map(clone_vm_reason));
     Ok(reasons)
@@ -89,12 +99,12 @@ fn frozen_obstacles(pid: LocalPid, status: &str) -> io::Result<Vec<String>> {
 ///
 /// # Errors
 /// See [`find`].
-pub fn find_after_exec(pid: LocalPid, state: &StoppedProcess) -> io::Result<Vec<String>> {
+pub fn find_after_exec(pid: LocalPid, state: &StoppedProcess) -> io::Result<Vec<Reason>> {
     let StoppedProcess { status, limits, .. } = state;
-    let mut reasons: Vec<String> = thread_obstacles(status).into_iter().map(str::to_owned).collect();
+    let mut reasons = thread_obstacles(status);
     let of_process =
         process_obstacles(pid, status, limits).into_iter().chain(namespace_obstacles(pid, status)?);
-    reasons.extend(of_process.map(str::to_owned));
+    reasons.extend(of_process);
     Ok(reasons)
 }
 
@@ -102,90 +112,111 @@ fn read_status(pid: LocalPid) -> io::Result<String> {
     procfs::read_text(format!("/proc/{pid}/status"))
 }
 
-fn clone_vm_reason(sibling: LocalPid) -> String {
-    format!("process {sibling} shares its address space (clone with CLONE_VM)")
+fn clone_vm_reason(sibling: LocalPid) -> Reason {
+    ReasonCode::ProcessState
+        .because(format!("process {sibling} shares its address space (clone with CLONE_VM)"))
 }
 
 /// Returns the obstacles that a program can create by itself at any time.
-fn self_imposed_obstacles(pid: LocalPid, status: &str) -> io::Result<Vec<String>> {
+fn self_imposed_obstacles(pid: LocalPid, status: &str) -> io::Result<Vec<Reason>> {
     let task = pid.to_string();
     let mut reasons = Vec::new();
     let threads = procfs::threads(pid)?;
     // Skip threads that have exited.
     let statuses =
         threads.iter().filter_map(|tid| procfs::read_text(format!("/proc/{pid}/task/{tid}/status")).ok());
-    let thread_reasons: BTreeSet<&str> = statuses.flat_map(|status| thread_obstacles(&status)).collect();
-    reasons.extend(thread_reasons.into_iter().map(str::to_owned));
-    reasons
-        .extend(process_obstacles(pid, status, &ResourceLimits::read(pid)?).into_iter().map(str::to_owned));
+    let thread_reasons: BTreeSet<Reason> = statuses.flat_map(|status| thread_obstacles(&status)).collect();
+    reasons.extend(thread_reasons);
+    reasons.extend(process_obstacles(pid, status, &ResourceLimits::read(pid)?));
     if has_cpu_time_timer(pid) {
-        reasons.push("it has a timer that counts its CPU time (timer_create)".to_owned());
+        reasons
+            .push(ReasonCode::ProcessState.because("it has a timer that counts its CPU time (timer_create)"));
     }
     if procfs::state_letter(&format!("{task}/task/{task}"))? == 'Z' {
-        reasons.push("its main thread has ended while other threads still run".to_owned());
+        reasons.push(
+            ReasonCode::ProcessState.because("its main thread has ended while other threads still run"),
+        );
     }
     let count = threads.len();
     if count > SLOTS_MAX as usize {
-        reasons.push(format!("it has {count} threads; no more than {SLOTS_MAX} can be moved"));
+        reasons.push(
+            ReasonCode::ProcessState
+                .because(format!("it has {count} threads; no more than {SLOTS_MAX} can be moved")),
+        );
     }
     let opened = open_files(pid);
     if let Some(what) = asynchronous_io_in_use(pid, &opened) {
-        reasons.push(format!(
+        reasons.push(ReasonCode::ProcessState.because(format!(
             "it uses {what}, whose requests are kernel state that cannot be moved; start it without"
-        ));
+        )));
     }
     if opened.iter().any(|path| path.as_os_str() == format!("/proc/{pid}/mem").as_str()) {
-        reasons.push(
+        reasons.push(ReasonCode::ProcessState.because(
             "it has its own memory open as a file (/proc/self/mem), and writes to that would not \
-             reach the moved process"
-                .to_owned(),
-        );
+             reach the moved process",
+        ));
     }
     Ok(reasons)
 }
 
 /// Returns the process-wide obstacles that `execve` keeps or creates, given the process's `status` file.
-fn process_obstacles(pid: LocalPid, status: &str, limits: &ResourceLimits) -> Vec<&'static str> {
+fn process_obstacles(pid: LocalPid, status: &str, limits: &ResourceLimits) -> Vec<Reason> {
     let mut reasons = Vec::new();
     if is_32_bit(pid) {
-        reasons.push("it is a 32-bit program; only 64-bit ones can be moved");
+        reasons
+            .push(ReasonCode::ProcessState.because("it is a 32-bit program; only 64-bit ones can be moved"));
     }
     // RLIMIT_CPU cannot be enforced, because each node counts only the time spent there.
     if limits.soft(Resource::Cpu).is_some() {
-        reasons.push("its CPU time is limited (ulimit -t); start it without the limit");
+        reasons.push(
+            ReasonCode::ResourceLimit
+                .because("its CPU time is limited (ulimit -t); start it without the limit"),
+        );
     }
     if is_near_memory_limit(limits, status) {
-        reasons.push(MEMORY_LIMIT_REASON);
+        reasons.push(ReasonCode::ResourceLimit.because(MEMORY_LIMIT_REASON));
     }
     reasons
 }
 
 /// Returns the namespaces that keep a process at home, given its `status` file.
-fn namespace_obstacles(pid: LocalPid, status: &str) -> io::Result<Vec<&'static str>> {
+fn namespace_obstacles(pid: LocalPid, status: &str) -> io::Result<Vec<Reason>> {
     let mut reasons = Vec::new();
     let pids = procfs::parse_status(status, "NSpid").ok_or(io::ErrorKind::InvalidData)?;
     if pids.split_whitespace().count() > 1 {
-        reasons.push("it has its own PID namespace, as in a container or after a restore; start it outside");
-    } else if has_new_pid_namespace_for_children(pid) {
         reasons.push(
-            "its next child will be the first process of a container (a new PID namespace); start it outside",
+            ReasonCode::Sandbox.because(
+                "it has its own PID namespace, as in a container or after a restore; start it outside",
+            ),
         );
+    } else if has_new_pid_namespace_for_children(pid) {
+        reasons.push(ReasonCode::Sandbox.because(
+            "its next child will be the first process of a container (a new PID namespace); start it outside",
+        ));
     }
     if has_new_time_namespace_for_children(pid) {
-        reasons.push("it has created a time namespace for its children; move those instead");
+        reasons.push(
+            ReasonCode::Sandbox
+                .because("it has created a time namespace for its children; move those instead"),
+        );
     }
     Ok(reasons)
 }
 
 /// Returns the obstacles that each thread has by itself, from its `status` file.
-fn thread_obstacles(status: &str) -> Vec<&'static str> {
+fn thread_obstacles(status: &str) -> Vec<Reason> {
     let value = |key| procfs::parse_status(status, key).unwrap_or_default();
     let mut reasons = Vec::new();
     if !matches!(value("Seccomp"), "" | "0") {
-        reasons.push("it has a seccomp filter of its own; start it without its sandbox");
+        reasons.push(
+            ReasonCode::Sandbox.because("it has a seccomp filter of its own; start it without its sandbox"),
+        );
     }
     if value("x86_Thread_features").split_whitespace().any(|feature| feature == "shstk") {
-        reasons.push("it uses a shadow stack; start it with GLIBC_TUNABLES=glibc.cpu.hwcaps=-SHSTK");
+        reasons.push(
+            ReasonCode::Sandbox
+                .because("it uses a shadow stack; start it with GLIBC_TUNABLES=glibc.cpu.hwcaps=-SHSTK"),
+        );
     }
     reasons
 }
@@ -238,14 +269,7 @@ fn open_files(pid: LocalPid) -> Vec<PathBuf> {
     procfs::descriptors(pid).filter_map(|(_, link)| fs::read_link(link).ok()).collect()
 }
 
-/// Returns whether an obstacle is transient; these usually last about a millisecond.
-#[must_use]
-pub fn is_transient(obstacle: &str) -> bool {
-    obstacle.ends_with(VFORK_REASON)
-}
-
 const MEMORY_LIMIT_REASON: &str = "it is too close to its memory limit (ulimit -v or -d); raise the limit";
-const VFORK_REASON: &str = "waits until a child of vfork(2) has started its program; try again then";
 
 /// Returns whether the ELF header of the process's executable declares it 32-bit.
 pub(crate) fn is_32_bit(pid: LocalPid) -> bool {
@@ -298,7 +322,7 @@ mod tests {
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
             let reasons = find(LocalPid::new(child.id())).expect("cannot inspect the child process");
-            if reasons.iter().any(|reason| reason.contains(wanted)) {
+            if reasons.iter().any(|reason| reason.to_string().contains(wanted)) {
                 break;
             }
             assert!(Instant::now() < deadline, "{wanted} is not in {reasons:?}");
@@ -318,7 +342,7 @@ mod tests {
         let reasons = find(LocalPid::new(sleeper.id())).expect("cannot inspect the child process");
         sleeper.kill().expect("cannot kill the child");
         sleeper.wait().expect("cannot reap the child");
-        assert_eq!(reasons, Vec::<String>::new());
+        assert_eq!(reasons, []);
     }
 
     #[test]
@@ -328,8 +352,8 @@ mod tests {
                 "Seccomp:\t0\nx86_Thread_features:\t{enabled}\nx86_Thread_features_locked:\tshstk wrss \n"
             )
         };
-        assert_eq!(thread_obstacles(&status("")), [""; 0]);
-        assert!(thread_obstacles(&status("shstk "))[0].contains("shadow stack"));
+        assert_eq!(thread_obstacles(&status("")), []);
+        assert!(thread_obstacles(&status("shstk "))[0].to_string().contains("shadow stack"));
     }
 
     #[test]
@@ -373,7 +397,11 @@ mod tests {
         let after = find_before_freeze(pid);
         sleeper.kill().expect("cannot kill the child");
         sleeper.wait().expect("cannot reap the child");
-        assert_eq!((before, after), (None, Some(MEMORY_LIMIT_REASON)), "{limited:?}");
+        assert_eq!(
+            (before, after),
+            (None, Some(ReasonCode::ResourceLimit.because(MEMORY_LIMIT_REASON))),
+            "{limited:?}"
+        );
     }
 
     #[test]
@@ -384,7 +412,7 @@ mod tests {
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
             if find(LocalPid::new(child.id()))
-                .is_ok_and(|reasons| reasons.iter().any(|reason| reason.contains("io_uring")))
+                .is_ok_and(|reasons| reasons.iter().any(|reason| reason.to_string().contains("io_uring")))
             {
                 break;
             }

@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use machine::pid::{KernelPid, LocalPid};
 use machine::procfs::{self, MapLine};
+use machine::reason::{Reason, ReasonCode};
 
 use crate::addresses::{FIRST_RESERVED_REGION, RESERVED_REGION_STRIDE};
 use crate::arrive::sharing::{self, SharedMemory};
@@ -15,35 +16,23 @@ use crate::travel::home_shared::{SharedMemoryPlan, split_mapping};
 use crate::travel::image::{Advice, Backing, Layout, MadviseHints, SpecialVma, Vma};
 use crate::travel::shared;
 
-/// A mapping that prevents the process from migrating, with a reason for the user.
-#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
-#[display("{mapping}: {reason}")]
-pub struct MappingObstacle {
-    /// The mapping, usually as `/proc/PID/maps` names it.
-    pub mapping: String,
-    /// The reason why the mapping cannot migrate.
-    pub reason: String,
+/// Returns why a mapping prevents the process from migrating.
+fn mapping_obstacle(map: &MapLine, code: ReasonCode, text: &str) -> Reason {
+    let separator = if map.name.is_empty() { "" } else { " " };
+    code.because(format!("{:x}-{:x}{separator}{}: {text}", map.start, map.end, map.name))
 }
 
-impl MappingObstacle {
-    fn new(map: &MapLine, reason: &'static str) -> MappingObstacle {
-        let range = format!("{:x}-{:x}", map.start, map.end);
-        let mapping = if map.name.is_empty() { range } else { format!("{range} {}", map.name) };
-        MappingObstacle { mapping, reason: reason.into() }
-    }
-
-    /// Names a System V segment by its ID, because `/proc/PID/maps` calls every segment "deleted".
-    fn for_segment(pid: LocalPid, id: u64) -> MappingObstacle {
-        let reason = if segments::is_in_our_ipc_namespace(pid) {
-            format!(
-                "other processes can attach it; the process can move once the segment is marked for removal, with \
-                 IPC_RMID or `ipcrm -m {id}`"
-            )
-        } else {
-            "it belongs to another IPC namespace".to_owned()
-        };
-        MappingObstacle { mapping: format!("System V shared memory segment {id}"), reason }
-    }
+/// Names a System V segment by its ID, because `/proc/PID/maps` calls every segment "deleted".
+fn segment_obstacle(pid: LocalPid, id: u64) -> Reason {
+    let text = if segments::is_in_our_ipc_namespace(pid) {
+        format!(
+            "other processes can attach it; the process can move once the segment is marked for removal, with \
+             IPC_RMID or `ipcrm -m {id}`"
+        )
+    } else {
+        "it belongs to another IPC namespace".to_owned()
+    };
+    ReasonCode::SharedMemory.because(format!("System V shared memory segment {id}: {text}"))
 }
 
 /// Where a process is being inspected. File mappings are real at home; on a guest they are anonymous memory registered
@@ -71,7 +60,7 @@ pub enum InspectedAt {
 ///
 /// # Errors
 /// Fails if `/proc/PID` cannot be read.
-pub fn read(pid: impl KernelPid, site: &InspectedAt) -> io::Result<(Layout, Vec<MappingObstacle>)> {
+pub fn read(pid: impl KernelPid, site: &InspectedAt) -> io::Result<(Layout, Vec<Reason>)> {
     let pid = pid.local();
     from_mappings(pid, procfs::maps_with_flags(pid)?, site)
 }
@@ -84,7 +73,7 @@ pub fn from_mappings(
     pid: LocalPid,
     mappings: Vec<(MapLine, Vec<String>)>,
     site: &InspectedAt,
-) -> io::Result<(Layout, Vec<MappingObstacle>)> {
+) -> io::Result<(Layout, Vec<Reason>)> {
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let mut layout = Layout::default();
     let mut obstacles = Vec::new();
@@ -108,7 +97,7 @@ pub fn from_mappings(
         if let Some(id) = map.sysv_segment_id()
             && !segments::may_migrate_shm(pid, &map, &memory)
         {
-            obstacles.push(MappingObstacle::for_segment(pid, id));
+            obstacles.push(segment_obstacle(pid, id));
         }
         let vma = classify_mapping(pid, &map, &flags, site, &mut obstacles);
         match site {
@@ -119,18 +108,19 @@ pub fn from_mappings(
     if let InspectedAt::HomeWriteTracked(plan) = site {
         plan.apply(&mut layout);
     }
-    if obstacles.iter().any(|obstacle| obstacle.reason == OWN_USERFAULTFD_REASON)
+    if obstacles.iter().any(|obstacle| obstacle.code == ReasonCode::Userfaultfd)
         && !obstacles::has_userfaultfd(pid)
     {
-        obstacles.retain(|obstacle| obstacle.reason != OWN_USERFAULTFD_REASON);
-        let mapping = "its memory".to_owned();
-        obstacles.push(MappingObstacle { mapping, reason: FOREIGN_USERFAULTFD_REASON.into() });
+        obstacles.retain(|obstacle| obstacle.code != ReasonCode::Userfaultfd);
+        obstacles.push(ReasonCode::Userfaultfd.because(
+            "its memory: watched by another process's userfaultfd, as during another move; try again after that",
+        ));
     }
     if let InspectedAt::Guest { special, .. } = site {
         layout.special_vmas.clone_from(special);
     } else if layout.vmas.len() > MAPPINGS_MAX {
-        let mapping = format!("{} mappings", layout.vmas.len());
-        obstacles.push(MappingObstacle { mapping, reason: "at most 30,000 mappings can be moved".into() });
+        let text = format!("{} mappings: at most 30,000 mappings can be moved", layout.vmas.len());
+        obstacles.push(ReasonCode::Mapping.because(text));
     }
     Ok((layout, obstacles))
 }
@@ -140,10 +130,10 @@ fn classify_mapping(
     map: &MapLine,
     flags: &[String],
     site: &InspectedAt,
-    obstacles: &mut Vec<MappingObstacle>,
+    obstacles: &mut Vec<Reason>,
 ) -> Vma {
     let has = |flag: &str| flags.iter().any(|found| found == flag);
-    let mut add_obstacle = |reason| obstacles.push(MappingObstacle::new(map, reason));
+    let mut add_obstacle = |code, text| obstacles.push(mapping_obstacle(map, code, text));
     let at_guest = matches!(site, InspectedAt::Guest { .. });
     let memory = match site {
         InspectedAt::Home | InspectedAt::HomeWriteTracked(_) => {
@@ -155,17 +145,17 @@ fn classify_mapping(
         InspectedAt::Guest { .. } => None,
     };
     if has("ht") {
-        add_obstacle("huge pages from a hugetlb pool");
+        add_obstacle(ReasonCode::Mapping, "huge pages from a hugetlb pool");
     } else if has("sh") && memory.is_none() && !is_jvm_perf_data(&map.name) {
-        add_obstacle(SHARED_FILE_REASON);
+        add_obstacle(ReasonCode::SharedFile, "writable memory shared with a file");
     } else if has("io") || has("pf") {
-        add_obstacle("device memory");
+        add_obstacle(ReasonCode::Mapping, "device memory");
     } else if has("ss") {
-        add_obstacle("a shadow stack");
+        add_obstacle(ReasonCode::Mapping, "a shadow stack");
     } else if has("sl") {
-        add_obstacle("sealed with mseal, so it could not be restored at home");
+        add_obstacle(ReasonCode::Mapping, "sealed with mseal, so it could not be restored at home");
     } else if has("um") && !at_guest || has("uw") && matches!(site, InspectedAt::Home) {
-        add_obstacle(OWN_USERFAULTFD_REASON);
+        add_obstacle(ReasonCode::Userfaultfd, "watched by the program's own userfaultfd");
     }
     let from_home = if at_guest { has("um") } else { map.inode != 0 };
     let backing = if let Some((memory, offset)) = memory {
@@ -227,13 +217,6 @@ pub(crate) fn free_range_excluding(layout: &Layout, taken: &Range<u64>, bytes: u
     })
 }
 
-/// The reason of a mapping through which a process can write to a file.
-pub const SHARED_FILE_REASON: &str = "writable memory shared with a file";
-
-const OWN_USERFAULTFD_REASON: &str = "watched by the program's own userfaultfd";
-const FOREIGN_USERFAULTFD_REASON: &str =
-    "watched by another process's userfaultfd, as during another move; try again after that";
-
 /// Maximum number of mappings of a process that leaves home.
 const MAPPINGS_MAX: usize = 30_000;
 
@@ -243,7 +226,7 @@ const FREE_RANGE_TRIES_MAX: u64 = 256;
 mod tests {
     use super::*;
 
-    fn blockers_for(name: &str) -> Vec<MappingObstacle> {
+    fn blockers_for(name: &str) -> Vec<Reason> {
         let map = MapLine {
             start: 0x1000,
             end: 0x2000,
@@ -263,7 +246,7 @@ mod tests {
 
     #[test]
     fn a_segment_is_named_by_its_id_with_the_command_that_removes_it() {
-        let text = MappingObstacle::for_segment(LocalPid::own(), 17).to_string();
+        let text = segment_obstacle(LocalPid::own(), 17).to_string();
         assert!(
             text.starts_with("System V shared memory segment 17: ") && text.ends_with("`ipcrm -m 17`"),
             "{text}"

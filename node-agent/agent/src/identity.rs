@@ -158,11 +158,6 @@ fn hardware_ids() -> Option<String> {
 const HARDWARE_IDS_KEY: &str = "hardware";
 const AGENT_START_TIME_KEY: &str = "there since, unix ms";
 
-/// Close reason for a machine with a cloned disk, followed by the address of the original. Peers parse this text, so it
-/// must not change.
-pub(crate) const CLONE_CLOSE_REASON_PREFIX: &str =
-    "this is a copied disk: its node lives on another machine, at ";
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,34 +1,32 @@
 //! `homing why`: asks the home warden and every node whether a process could migrate. It changes nothing.
 
+use cluster::queue::RunObstacle;
 use futures::future::join_all;
 use jobs::capacity::WaitReason;
 use machine::exit::{ExitCode, Failure, error_chain};
 use machine::procfs::{self, Process};
+use machine::reason::{Reason, ReasonCode};
 use migration::leave::sharers::{self, HOME_SHARED_PAGES_MAX};
 use protocol::api::{
     Gain, NodeEligibility, Reachability, RefusalReason, Response, SharedMemoryReport, SharedMemoryState,
     WhyReport,
 };
-use protocol::control::RecoveryStatus;
-use protocol::control::{FromWarden, KernelRequirements, Offer, SILENT_GUEST_REASON, Sharing, ToWarden};
+use protocol::control::{FromWarden, KernelRequirements, Offer, RecoveryStatus, Sharing, ToWarden};
 use protocol::peer::PeerRequest;
 use protocol::view::Coverage;
 use tokio::join;
 use tokio::time::{Instant, timeout_at};
 use transport::endpoint::Connection;
-use transport::text::Text;
 use transport::{NodeId, ProcessId};
-use wardens::cooldown;
 
 use crate::access;
 use crate::balance::Explanation;
 use crate::mover::limits::NodeLimits;
 use crate::mover::{INSPECTION_TIMEOUT, Refusal};
-use crate::moves::{MIGRATING_REASON, limits};
+use crate::moves::limits;
 use crate::peers::probe::{self, probe_node};
 use crate::peers::{self, Peers};
 use crate::programs::ProcessRegistry;
-use crate::run_report::remedy_for;
 use crate::supervisor::WardenSupervisor;
 use crate::warden_client::{WardenError, fetch_status};
 
@@ -80,10 +78,13 @@ impl PlacementQuery {
             access::check_not_homing(process, &supervisor.homing_exe, &home),
             access::check_unprivileged(process, programs.is_users_own(process), &home, supervisor.allow_root),
         ];
-        let reason = |failure: Failure| RefusalReason { text: failure.why.join("; "), fix: failure.next };
         let mut obstacles: Vec<RefusalReason> =
-            checks.into_iter().filter_map(Result::err).map(reason).collect();
-        obstacles.extend(programs.device_obstacle(pid).map(|text| RefusalReason { text, fix: None }));
+            checks.into_iter().filter_map(Result::err).map(RefusalReason::from).collect();
+        obstacles.extend(
+            programs
+                .device_obstacle(pid)
+                .map(|text| RefusalReason::new(ReasonCode::Devices.because(text), None)),
+        );
         obstacles.extend(supervisor.self_test.get().outgoing.filter(|_| at == home));
         let family = programs.families.by_home_pid(pid);
         let mut report = WhyReport {
@@ -107,7 +108,8 @@ impl PlacementQuery {
         };
         if report.at != report.home && wanted.is_none_or(|id| id == supervisor.node_id) {
             // A process can always return home unless it is confined.
-            let reasons = programs.check_may_return_home(process).err().map(reason).into_iter().collect();
+            let reasons =
+                programs.check_may_return_home(process).err().map(RefusalReason::from).into_iter().collect();
             report.nodes.push(NodeEligibility { node: report.home.clone(), reasons, gain: None });
         }
         let body_bytes = programs.family_rss_bytes(pid, peers);
@@ -157,14 +159,18 @@ pub(crate) async fn explain(supervisor: &WardenSupervisor, query: PlacementQuery
     let (mut offer, requirements) = match inspection.offer {
         Ok(prepared) => prepared,
         Err(reasons) => {
-            if reasons.iter().any(|reason| reason.contains(SILENT_GUEST_REASON)) {
+            if reasons.iter().any(|reason| reason.code == ReasonCode::SilentGuest) {
                 let text = format!("its memory is at {}, which does not answer", report.at);
-                let reason = RefusalReason { text, fix: None };
+                let reason = RefusalReason::new(ReasonCode::SilentGuest.because(text), None);
                 report.nodes.iter_mut().for_each(|node| node.reasons.push(reason.clone()));
             }
-            report.holds.extend(reasons.into_iter().map(String::from).map(|text| RefusalReason {
-                fix: cooldown::advice_for(&text).or_else(|| remedy_for(&text)).map(str::to_owned),
-                text,
+            report.holds.extend(reasons.into_iter().map(|reason| {
+                let fix = match reason.code {
+                    ReasonCode::HomeSharedCooldown => Some(MOVE_TOGETHER_FIX),
+                    ReasonCode::SharedFile => Some(RunObstacle::SharedFile.remedy()),
+                    _ => None,
+                };
+                RefusalReason::new(reason, fix)
             }));
             return Response::Why(Box::new(report));
         }
@@ -190,7 +196,9 @@ pub(crate) async fn explain(supervisor: &WardenSupervisor, query: PlacementQuery
     for node in &mut report.nodes {
         node.gain = gains.iter().find(|(name, _)| *name == node.node).map(|(_, gain)| *gain);
         let lack = without_memory.iter().find(|(name, _)| *name == node.node);
-        node.reasons.extend(lack.map(|(_, reason)| RefusalReason { text: reason.to_string(), fix: None }));
+        node.reasons.extend(
+            lack.map(|(_, reason)| RefusalReason::new(ReasonCode::Memory.because(reason.to_string()), None)),
+        );
     }
     Response::Why(Box::new(report))
 }
@@ -201,6 +209,9 @@ async fn fetch_refusals(connection: &Connection, offer: &Offer) -> Vec<Refusal> 
     // Bound the list: a well-behaved node never sends more.
     peers::offer_refusals(response).into_iter().take(REFUSALS_PER_NODE_MAX).collect()
 }
+
+const MOVE_TOGETHER_FIX: &str =
+    "then move it together with its sharers: without --alone, while all are at home";
 
 /// Maximum number of reasons that `homing why` shows for one node's refusal of a family.
 const REFUSALS_PER_NODE_MAX: usize = 16;
@@ -223,7 +234,7 @@ async fn unevaluated_shared_memory(pid: u32) -> SharedMemoryReport {
 /// The result of the home warden's inspection of a family.
 struct Inspection {
     /// The offer and the family's requirements, or the reasons why it cannot leave.
-    offer: Result<(Offer, KernelRequirements), Vec<Text>>,
+    offer: Result<(Offer, KernelRequirements), Vec<Reason>>,
     /// Number of processes that a move without `--alone` would take, if it is possible.
     move_processes: Option<u32>,
 }
@@ -249,8 +260,10 @@ async fn inspect(
                 FromWarden::Progress { .. } => {}
                 FromWarden::Offer(offer) => break Ok(offer),
                 FromWarden::Refused(reasons) => break Err(reasons),
-                FromWarden::Failed { reason, .. } if reason.contains(MIGRATING_REASON) => {
-                    break Err(vec!["it is migrating at this moment".into()]);
+                FromWarden::Failed { reason, code, .. }
+                    if code.or_released(&reason) == ReasonCode::Migrating =>
+                {
+                    break Err(vec![ReasonCode::Migrating.because("it is migrating at this moment")]);
                 }
                 FromWarden::Failed { reason, .. } => return Err(WardenError::Exited(reason.into())),
                 _ => return Err(WardenError::UnexpectedReply),

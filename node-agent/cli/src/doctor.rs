@@ -66,8 +66,8 @@ pub(super) fn run_doctor(common: &CommonArgs, json: bool) -> Result<(), Failure>
     if failing.is_empty() {
         return Ok(());
     }
-    let what = "programs cannot migrate from or to this machine".into();
-    Err(Failure { code: ExitCode::Failed, what, why: failing, next: None })
+    let what = "programs cannot migrate from or to this machine";
+    Err(Failure::with_texts(ExitCode::Failed, what, failing))
 }
 
 /// Sends the agent a request. Returns `None` if it does not reply, as happens if its version lacks this request.
@@ -82,7 +82,7 @@ fn ask_agent(common: &CommonArgs, request: &Request) -> Result<Option<Response>,
 pub(super) async fn warn_of_obstacles(common: &CommonArgs) {
     for obstacle in self_test::find_obstacles(&std::env::current_exe().unwrap_or_default()).await {
         let what = "this node can run jobs, but has failed the migration self-test".into();
-        let warning = Failure { code: ExitCode::Done, what, why: vec![obstacle.text], next: obstacle.fix };
+        let warning = obstacle.into_failure(ExitCode::Done, what);
         super::output::warn(common, &warning);
     }
 }

@@ -4,8 +4,9 @@ use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use machine::exit::{ExitCode, Failure};
+use machine::reason::ReasonCode;
 use protocol::api::client::Client;
-use protocol::api::{MoveRequest, PART_OF_HOMING_REASON, Request, Target};
+use protocol::api::{MoveRequest, Request, Target};
 use protocol::view::{Process, ProcessState, View};
 use tokio::time::sleep;
 
@@ -64,7 +65,7 @@ async fn migrate_tasks(
             let process = ProcessName { home: home.map(str::to_owned), pid };
             let moved = migrate(&common, &mut client, &process).await;
             // `srun` and the relay of an interactive job stay at home.
-            if moved.as_ref().is_err_and(|failure| failure.why == [PART_OF_HOMING_REASON]) {
+            if moved.as_ref().is_err_and(|failure| failure.is_because(ReasonCode::PartOfHoming)) {
                 stayed.push(moved);
             } else if moved.is_err() && !is_there && (pass == 1 || !has_ended(&mut client, pid).await) {
                 result = result.and(moved);

@@ -273,7 +273,9 @@ mod tests {
 
     #[test]
     fn why_names_node_reason_and_fix() {
-        let reason = |text: &str, fix: &str| RefusalReason { text: text.into(), fix: Some(fix.into()) };
+        let reason = |text: &str, fix: &str| {
+            RefusalReason::new(machine::reason::ReasonCode::Other.because(text), Some(fix))
+        };
         let gain = Gain { saves_s: -1.25, needed_s: 0.55 };
         let mut report = WhyReport {
             pid: 71,

@@ -50,7 +50,7 @@ pub(super) fn print_bytes(bytes: &[u8]) -> Result<(), Failure> {
 pub(super) fn check_written(written: std::io::Result<()>, what: &str) -> Result<(), Failure> {
     match written {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => {
-            Err(Failure { code: ExitCode::Failed, what: String::new(), why: Vec::new(), next: None })
+            Err(Failure::with_texts(ExitCode::Failed, "", Vec::new()))
         }
         written => written.or_fail(what),
     }
@@ -115,10 +115,10 @@ pub(super) fn print_failure(failure: &Failure) {
         return;
     }
     let escaped = Failure {
-        code: failure.code,
         what: escape::line(&failure.what),
         why: failure.why.iter().map(|why| escape::line(why)).collect(),
         next: failure.next.as_deref().map(escape::line),
+        ..*failure
     };
     // There is no way to report a failure to write to standard error.
     let _ = writeln!(std::io::stderr(), "homing: {escaped}");

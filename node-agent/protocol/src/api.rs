@@ -32,9 +32,6 @@ mod report;
 pub mod runs;
 pub mod usage;
 
-/// Why a process that runs homing's binary is not migrated. Clients compare this text.
-pub const PART_OF_HOMING_REASON: &str = "it is a part of homing itself, which cannot be migrated";
-
 pub use admin::{AgentSettings, NodeWork, Setting, SettingSource, UserMismatch};
 pub use forward::{ForwardedRequest, PrivateDetails};
 pub use report::{

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use ipc_messages::exchange::encode_bincode;
+use machine::reason::released;
 use transport::wire::stored::StorageFormat;
 use transport::wire::{self, WireError};
 
@@ -136,7 +137,7 @@ pub(crate) fn unsupported_option(request: &Request) -> &'static str {
 /// Sets the kind of an event from a legacy release, which sends only text, if it reports an automatic migration home.
 /// No other kind is needed from those releases.
 fn infer_event_kind(event: &mut LoggedEvent) {
-    if let Some((_, reason)) = event.text.split_once("came home by itself, for ") {
+    if let Some(reason) = released::cause_of_return(&event.text) {
         event.kind = EventKind::CameHome { cause: RecallCause::Need(reason.into()) };
     }
 }

@@ -20,12 +20,11 @@ use crate::view::{ClosedReason, Flow, LoggedEvent, MoveInProgress, Process};
 
 mod accounting;
 mod ends;
-mod error;
 mod refusal;
 
 pub use accounting::{GuestUsage, TaskUsage, UsageReport};
 pub use ends::{EndId, OpenEnd};
-pub use error::PeerError;
+pub use machine::reason::released::PeerError;
 pub use refusal::{FAMILY_THREADS_MAX, GUEST_FAMILIES_MAX, NO_UDP_PORTS_HINT, Refusal};
 
 /// A request from one agent to another.

@@ -3,15 +3,15 @@
 
 use std::fs;
 
-use protocol::api::{Request, Response};
-use protocol::control::{CameHomeRecord, FromWarden, RecallCause, ToWarden};
+use machine::reason::ReasonCode;
+use protocol::api::{self, Request, Response};
+use protocol::control::{self, CameHomeRecord, FromWarden, RecallCause, ToWarden};
 use protocol::exchange::{self, Encoding, Message};
-use protocol::peer::{NodeLoadSample, PeerRequest, PeerResponse};
+use protocol::peer::{self, NodeLoadSample, PeerRequest, PeerResponse};
 use protocol::view::{
-    ClosedReason, Confinement, EventKind, EventLevel, LoggedEvent, Process, ProcessDetails, ProcessState,
-    View,
+    self, ClosedReason, Confinement, EventKind, EventLevel, LoggedEvent, Process, ProcessDetails,
+    ProcessState, View,
 };
-use protocol::{api, control, peer, view};
 use serde::de::DeserializeOwned;
 use serde::de::value::{Error, StrDeserializer};
 use serde::{Deserialize, Serialize};
@@ -176,6 +176,30 @@ fn an_event_of_an_unknown_kind_keeps_its_text() {
     let name = bytes.windows(4).position(|window| window == b"Node").unwrap();
     bytes[name] = b'X';
     assert_eq!(extensible::decode::<LoggedEvent>(&bytes).unwrap(), event("n1 restarted", EventKind::Other));
+}
+
+#[tokio::test]
+async fn a_refusal_keeps_its_released_form_and_has_its_codes_in_the_header() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Released {
+        Refused(Vec<String>),
+    }
+    let (writer, reader) = tokio::io::duplex(4096);
+    let (mut writer, mut reader) = (Writer::new(writer), Reader::new(reader));
+    let reworded = FromWarden::Refused(vec![ReasonCode::SilentGuest.because("new words")]);
+    for _ in 0..2 {
+        exchange::send(&mut writer, &reworded, Encoding::MessagePack).await.unwrap();
+    }
+    let released = Released::Refused(vec!["its warden at n2 has not answered for 3 s".into()]);
+    writer.send(&(), &extensible::encode(&released).unwrap()).await.unwrap();
+
+    let (_, tail) = reader.recv_raw().await.unwrap().unwrap();
+    assert_eq!(extensible::decode::<Released>(&tail).unwrap(), Released::Refused(vec!["new words".into()]));
+    for _ in 0..2 {
+        let reply = exchange::recv_reply(&mut reader).await.unwrap();
+        let Some(FromWarden::Refused(reasons)) = reply else { panic!("{reply:?}") };
+        assert_eq!(reasons[0].code, ReasonCode::SilentGuest);
+    }
 }
 
 #[tokio::test]

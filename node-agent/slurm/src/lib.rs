@@ -88,7 +88,7 @@ fn outlast_own_job() {
 
 /// Returns a failure that is only a message.
 fn refusal(message: impl Into<String>) -> Failure {
-    Failure { code: ExitCode::Refused, what: message.into(), why: Vec::new(), next: None }
+    Failure::with_texts(ExitCode::Refused, message, Vec::new())
 }
 
 /// The release of Slurm whose interface the commands have.

@@ -6,6 +6,7 @@ use cluster::queue::{ExecEnvironment, Home, JobOwner, JobSpec, ResourceLimit, Ta
 use fuzzing::messages::{encoded, extensible_inputs, extensible_messages, messages, valid_inputs};
 use fuzzing::{Decoder, choice, choice_input, codec, target};
 use machine::exit::{ExitCode, Failure};
+use machine::reason::ReasonCode;
 use policy::balance::decision::Estimate;
 use policy::balance::{Cause, MessagePeer, NodeNumber};
 use policy::gossip::{self, LoadEntry, Message};
@@ -14,10 +15,9 @@ use protocol::api::{
     CaReport, Greeting, MoveRequest, RefusalReason, Request, Response, RotationReport, Target, WhyReport,
 };
 use protocol::balance::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
-use protocol::control::{CameHomeRecord, RecallCause};
 use protocol::control::{
-    FromWarden, GuestWardenEndpoint, HomeSharedUsage, MoveReport, Offer, ProcessStatus, ResourceNeeds,
-    Sharing, ToWarden, WardenRole, WardenStatus,
+    CameHomeRecord, FromWarden, GuestWardenEndpoint, HomeSharedUsage, MoveReport, Offer, ProcessStatus,
+    RecallCause, ResourceNeeds, Sharing, ToWarden, WardenRole, WardenStatus,
 };
 use protocol::exchange::Message as _;
 use protocol::peer::{
@@ -254,7 +254,8 @@ fn longest_messages_decode_within_the_allocation_limit() {
     let refused = encoded(&PeerResponse::Refused(refusals)).unwrap();
     let allocated_bytes = fuzzing::peak_allocation(|| drop(wire::decode::<PeerResponse>(&refused).unwrap()));
     assert!(allocated_bytes < fuzzing::ALLOCATED_MAX, "{allocated_bytes}");
-    let refused = encoded(&FromWarden::Refused(reasons)).unwrap();
+    // This is `FromWarden::Refused`, whose own encoding would shorten the list.
+    let refused = encoded(&(1_u32, reasons)).unwrap();
     let allocated_bytes = fuzzing::peak_allocation(|| drop(wire::decode::<FromWarden>(&refused).unwrap()));
     assert!(allocated_bytes < fuzzing::ALLOCATED_MAX, "{allocated_bytes}");
 }
@@ -365,7 +366,7 @@ fn messages_of_users_and_answers_to_them() {
             command: "sim".into(),
             home: "alpha".into(),
             at: "alpha".into(),
-            holds: vec![RefusalReason { text: "shared memory".into(), fix: None }],
+            holds: vec![RefusalReason::new(ReasonCode::SharedMemory.because("shared memory"), None)],
             pinned: false,
             nodes: Vec::new(),
             confined: Some("compute".into()),
@@ -471,10 +472,15 @@ fn messages_between_agent_and_warden() {
         ];
         let replies = [
             FromWarden::Offer(offer()),
-            FromWarden::Refused(vec!["a reason".into()]),
+            FromWarden::Refused(vec![ReasonCode::Other.because("a reason")]),
             FromWarden::Progress { round: 1, bytes: 2, bytes_total: Some(3) },
             FromWarden::Moved(MoveReport::default()),
-            FromWarden::Failed { reason: "no".into(), still_runs: true, is_obstacle: false },
+            FromWarden::Failed {
+                reason: "no".into(),
+                still_runs: true,
+                is_obstacle: false,
+                code: ReasonCode::Other,
+            },
             FromWarden::Status(status),
         ];
         [

@@ -1,5 +1,6 @@
 //! The jobs, and the tasks of one of them.
 
+use machine::reason::ReasonCode;
 use protocol::api::jobs::JobRow;
 
 use crate::event::JobList;
@@ -73,7 +74,7 @@ pub(crate) fn has_failures(row: &JobRow) -> bool {
 
 /// Returns whether a job is held. An array with running tasks is in the state `running` even then.
 pub(crate) fn is_held(row: &JobRow) -> bool {
-    row.state == "held" || row.note.split(';').next() == Some("held")
+    row.state == "held" || row.note_parts().first().is_some_and(|reason| reason.code == ReasonCode::Held)
 }
 
 /// Returns whether an attempt of the task has started, so that there can be a log.

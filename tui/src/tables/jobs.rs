@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use itertools::Itertools;
+use machine::reason::{Reason, ReasonCode};
 use protocol::api::jobs::JobRow;
 
 use super::runs;
@@ -202,12 +203,13 @@ fn show_tasks(cell: &CellInput<'_>) -> Text {
 fn show_note(cell: &CellInput<'_>) -> Text {
     let job = cell.data.jobs.row(cell.index);
     let may_resume = is_held(job) && cell.data.viewer_may(|viewer| viewer.may_control(&job.user));
-    let is_failure_count = |part: &str| part.ends_with(" task failed") || part.ends_with(" tasks failed");
-    let is_said = |part: &str| {
-        part.is_empty() || (may_resume && part == "held") || (job.array.is_some() && is_failure_count(part))
+    let is_said = |reason: &Reason| match reason.code {
+        ReasonCode::Held => may_resume,
+        ReasonCode::FailedTasks => job.array.is_some(),
+        _ => false,
     };
-    let parts = job.note.split("; ").filter(|part| !is_said(part));
-    let note = may_resume.then_some("held (H resumes)").into_iter().chain(parts).join("; ");
+    let parts = job.note_parts().into_iter().filter(|reason| !is_said(reason)).map(String::from);
+    let note = may_resume.then(|| "held (H resumes)".to_owned()).into_iter().chain(parts).join("; ");
     if job.array.is_none() || !has_failures(job) {
         return Text::plain(note);
     }

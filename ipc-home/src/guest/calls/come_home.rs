@@ -55,6 +55,7 @@ impl GuestFamily {
             }
             ThreadState::Trapped(task, StopWait::MmapReply(map)) => {
                 let reason = if is_mapping_too_large {
+                    request_home_for_shared(bodies, tid, LARGE_MAPPING_REASON);
                     LARGE_MAPPING_REASON
                 } else if task.registers().is_ok_and(|call| call.r10 & libc::MAP_SHARED as u64 == 0) {
                     "a private mapping of a file that may change"
@@ -132,6 +133,13 @@ pub(crate) fn try_come_home(bodies: &mut Bodies, tid: HomePid, reason: &'static 
     }
     bodies.uplink.request_come_home(reason.to_owned());
     true
+}
+
+/// Asks home to take the family back for shared memory that has stayed there, if this thread may bring it home.
+pub(crate) fn request_home_for_shared(bodies: &mut Bodies, tid: HomePid, reason: &str) {
+    if bodies.can_come_home(tid) {
+        bodies.uplink.request_come_home_for_shared(reason.to_owned());
+    }
 }
 
 /// Rewinds a thread in a seccomp stop and holds it until the family is home.

@@ -10,7 +10,9 @@ use migration::travel::pages::PAGE;
 use syscalls::abi::{low_i32, low_u32};
 
 use crate::guest::calls::arguments::read_words;
-use crate::guest::calls::come_home::{ComeHomeReason, come_home_for_call, come_home_for_trap};
+use crate::guest::calls::come_home::{
+    ComeHomeReason, come_home_for_call, come_home_for_trap, request_home_for_shared,
+};
 use crate::guest::calls::trap::Trap;
 use crate::guest::memory::BodyMemory;
 use crate::guest::tasks::bodies::Bodies;
@@ -108,9 +110,7 @@ pub(crate) fn clone_uses_home_shared(process: &BodyProcess, pending: &PendingClo
 /// Asks home to take the family back for call `nr`, if that is allowed, and returns the requirement to hold the thread
 /// with.
 pub(crate) fn request_home(bodies: &mut Bodies, tid: HomePid, nr: u32) -> ComeHomeReason {
-    if bodies.can_come_home(tid) {
-        bodies.uplink.request_come_home(format!("{} on shared memory", name(nr)));
-    }
+    request_home_for_shared(bodies, tid, &format!("{} on shared memory", name(nr)));
     (name(nr), libc::EIO)
 }
 

@@ -7,7 +7,7 @@ use machine::pid::HomePid;
 use machine::sys::ptrace;
 
 use crate::guest::calls::arguments::read_words;
-use crate::guest::calls::come_home::ComeHomeReason;
+use crate::guest::calls::come_home::{ComeHomeReason, request_home_for_shared};
 use crate::guest::calls::trap::resume;
 use crate::guest::memory::BodyMemory;
 use crate::guest::tasks::bodies::Bodies;
@@ -31,7 +31,9 @@ pub(crate) fn send_if_changed(bodies: &mut Bodies, tid: HomePid) -> Result<(), C
     let head = match read_words::<3>(&memory, address) {
         Some([first, futex_offset, pending]) => {
             let head = RobustListHead { address, first, futex_offset: futex_offset.cast_signed(), pending };
-            home_shared_part(head, is_home_shared, |entry| read_words(&memory, entry).map(|[next]| next))?
+            let part =
+                home_shared_part(head, is_home_shared, |entry| read_words(&memory, entry).map(|[next]| next));
+            part.inspect_err(|(reason, _)| request_home_for_shared(bodies, tid, reason))?
         }
         None if memory.is_waiting_for_page() => {
             return Err(("a robust futex list in a mapping of a file or shared memory", libc::ENOSYS));

@@ -62,6 +62,8 @@ pub enum Effect {
     ComeHome {
         /// The call, or the use of a call, that requires the program to be at home.
         reason: String,
+        /// Whether that is a use of shared memory that has stayed at home.
+        is_for_home_shared: bool,
     },
     /// Ask home for promises about a path.
     LookUpFile(file_cache::Lookup),

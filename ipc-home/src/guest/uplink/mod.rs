@@ -260,8 +260,17 @@ impl Uplink {
 
     /// Sends the request to come home, unless one was already sent. Only the first reason is reported.
     pub(crate) fn request_come_home(&mut self, reason: String) {
+        self.request_recall(reason, false);
+    }
+
+    /// Like [`Uplink::request_come_home`], for a use of shared memory that has stayed at home.
+    pub(crate) fn request_come_home_for_shared(&mut self, reason: String) {
+        self.request_recall(reason, true);
+    }
+
+    fn request_recall(&mut self, reason: String, is_for_home_shared: bool) {
         if !std::mem::replace(&mut self.has_requested_recall, true) {
-            self.request(Effect::ComeHome { reason });
+            self.request(Effect::ComeHome { reason, is_for_home_shared });
         }
     }
 

@@ -88,7 +88,9 @@ impl CallStreams {
                     );
                 }
             }
-            Effect::ComeHome { reason } => home.send(ToHome::ComeHome { what: reason.into() }),
+            Effect::ComeHome { reason, is_for_home_shared } => {
+                home.send(ToHome::ComeHome { what: reason.into(), is_for_home_shared })
+            }
             Effect::LookUpFile(lookup) => home.send(ToHome::LookUpFile(lookup)),
             Effect::ReleaseFiles(files) => home.send(ToHome::ReleaseFiles(files)),
             Effect::RequestChannel(descriptor) => home.send(ToHome::RequestChannel(descriptor)),

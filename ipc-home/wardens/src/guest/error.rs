@@ -4,12 +4,12 @@ use std::io;
 use std::path::PathBuf;
 
 use machine::pid::HomePid;
+use machine::reason::Reason;
 use machine::sys::Errno;
 use migration::arrive::init::InitError;
 use migration::arrive::stub::BuildError;
 use migration::leave::capture::CaptureError;
 use migration::process::tracee::TraceError;
-use migration::travel::layout::MappingObstacle;
 use thiserror::Error;
 use transport::endpoint::EndpointError;
 use transport::frame::FrameError;
@@ -97,7 +97,7 @@ pub(super) enum StepError {
     #[error("a thread waits for the family to come home")]
     MustComeHome,
     #[error("process {pid:?}: {obstacle}")]
-    UnmovableMapping { pid: HomePid, obstacle: MappingObstacle },
+    UnmovableMapping { pid: HomePid, obstacle: Reason },
     #[error("cannot capture the family because it is not frozen")]
     NotFrozen,
     #[error("all processes of the family have exited")]

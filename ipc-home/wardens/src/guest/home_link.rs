@@ -42,7 +42,7 @@ pub(super) struct HomeLink {
 }
 
 impl HomeLink {
-    /// Waits for the home warden to connect, and from then on raises [`Event::Control`] for its messages.
+    /// Waits for the home warden to connect, and from then on raises [`Event::FromHome`] for its messages.
     pub(super) async fn establish(
         endpoint: Rc<WardenEndpoint>,
         home_key: KeyHash,

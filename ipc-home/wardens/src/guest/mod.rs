@@ -46,6 +46,7 @@ use handoff::HandoffRequest;
 use handoff::decide::{self, ExitReason, GuestEvent};
 use ipc_home::protocol::ToBody;
 use machine::pid::HomePid;
+use machine::reason::ReasonCode;
 use machine::spin::AdaptiveSpin;
 use machine::sys::{seccomp, wait};
 use migration::process::tracee::Waiter;
@@ -381,6 +382,7 @@ impl GuestWarden {
                 FromWarden::Partners(self.peer_guest_links.round_trips_per_s(self.stage.supervisor()))
             }
             _ => FromWarden::Failed {
+                code: ReasonCode::Other,
                 reason: "only a home warden can migrate a family".into(),
                 still_runs: true,
                 is_obstacle: false,

@@ -3,12 +3,13 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
+use machine::reason::ReasonCode;
+
 use super::adoption::AdoptionRequest;
 use super::moves::{Migration, MoveKind};
 use super::{HomeWarden, MoveError};
 use crate::control::{FromWarden, Sharing, ToWarden};
 use crate::control_socket::{ActivityWatcher, AgentConnection, AgentRequest};
-use crate::describe;
 
 /// The agents that are connected to this warden, and their requests.
 #[derive(Debug, Default)]
@@ -69,7 +70,9 @@ impl HomeWarden {
             ToWarden::Linger(lingers) => {
                 self.adoptions.set_lingering(*lingers);
                 if *lingers && !self.adoptions.is_warm(self.stay(), &mut self.family) {
-                    return reply(FromWarden::Refused(vec!["the family adopts no processes".into()]));
+                    return reply(FromWarden::Refused(vec![
+                        ReasonCode::Other.because("the family adopts no processes"),
+                    ]));
                 }
                 return reply(self.status());
             }
@@ -108,12 +111,12 @@ impl HomeWarden {
             ToWarden::Recall
                 if self.family.deputy.as_ref().is_some_and(|deputy| deputy.policy.is_confined()) =>
             {
-                Ok(FromWarden::Refused(vec![describe(MoveError::ConfinedCannotReturn).into()]))
+                Ok(FromWarden::Refused(vec![MoveError::ConfinedCannotReturn.into_reason()]))
             }
             ToWarden::Prepare | ToWarden::PrepareAlone | ToWarden::Recall
                 if let Some(reason) = self.probe_current_guest().await =>
             {
-                Ok(FromWarden::Refused(vec![reason.into()]))
+                Ok(FromWarden::Refused(vec![ReasonCode::SilentGuest.because(reason)]))
             }
             ToWarden::Recall => {
                 let _reporter = self.transfers.report_progress(&replies);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ipc_home::deputy::{OpenForWriting, ProtectError, SignalQueueFull};
 use machine::pid::LocalPid;
+use machine::reason::{Reason, ReasonCode};
 use machine::sys::Errno;
 use migration::arrive::stub::BuildError;
 use migration::cpu::{MicroarchLevel, UnsupportedRegisters};
@@ -13,7 +14,6 @@ use migration::leave::capture::CaptureError;
 use migration::leave::freeze::FreezeError;
 use migration::process::tracee::TraceError;
 use migration::travel::home_shared::NeededAtGuest;
-use migration::travel::layout::MappingObstacle;
 use migration::travel::program::ProgramReadError;
 use migration::travel::shared_space::SpaceError;
 use transport::endpoint::EndpointError;
@@ -76,9 +76,9 @@ pub(super) enum MoveError {
     // The program cannot leave home.
     /// Something about a process prevents it from migrating. The text is the explanation for the user.
     #[error("{0}")]
-    Obstacle(String),
+    Obstacle(Reason),
     #[error("{0}")]
-    UnmovableMapping(MappingObstacle),
+    UnmovableMapping(Reason),
     #[error("it shares memory with process {pid} ({name}), which cannot leave")]
     SharerCannotLeave { pid: LocalPid, name: String, source: Box<MoveError> },
     #[error(
@@ -207,6 +207,22 @@ pub(super) enum MoveError {
 }
 
 impl MoveError {
+    pub(super) fn code(&self) -> ReasonCode {
+        match self {
+            MoveError::Obstacle(reason) | MoveError::UnmovableMapping(reason) => reason.code,
+            MoveError::SharerCannotLeave { source, .. } => source.code(),
+            MoveError::MigrationInProgress => ReasonCode::Migrating,
+            MoveError::AlreadyMigrating(_) => ReasonCode::Superseded,
+            MoveError::ConfinedCannotReturn | MoveError::ConfinedCannotLeaveAlone => ReasonCode::Confined,
+            MoveError::ExtraPrivileges(_) => ReasonCode::Privileges,
+            _ => ReasonCode::Other,
+        }
+    }
+
+    pub(super) fn into_reason(self) -> Reason {
+        self.code().because(crate::describe(self))
+    }
+
     /// Returns whether the capture has found process state that prevents migration.
     pub(super) fn is_lasting_obstacle(&self) -> bool {
         match self {

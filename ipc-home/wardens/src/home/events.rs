@@ -163,8 +163,8 @@ impl HomeWarden {
         let is_current = self.current_incarnation() == Some(incarnation);
         let is_moving = self.current_move.is_active();
         match message {
-            ToHome::ComeHome { what } if is_current => {
-                self.auto_recall.request(RecallCause::Need(what), &self.family)
+            ToHome::ComeHome { what, is_for_home_shared } if is_current => {
+                self.auto_recall.request_for_guest(RecallCause::Need(what), is_for_home_shared, &self.family)
             }
             ToHome::Released(objects) if is_current => self.family.shared_memory().close_objects(&objects),
             ToHome::Trips(trips) if is_current => {

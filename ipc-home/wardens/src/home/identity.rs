@@ -9,6 +9,7 @@ use machine::away_task::AwayMark;
 use machine::config::LOST_EXTENSION;
 use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
+use machine::reason::Reason;
 use machine::sys::Errno;
 use machine::time_namespace::ClockOffsets;
 use migration::leave::sharers;
@@ -18,7 +19,7 @@ use transport::identity::WardenKey;
 use super::error::MoveError;
 use crate::clocks::Clocks;
 use crate::settings::WardenSettings;
-use crate::{LossRecord, confined, describe};
+use crate::{LossRecord, confined};
 
 pub(super) struct WardenContext {
     /// PID of the family's first process.
@@ -83,8 +84,8 @@ impl WardenContext {
     }
 
     /// Adds the name of a process to the reason why it cannot migrate, unless it is the family's first process.
-    pub(super) fn name_process_in_obstacle(&self, pid: LocalPid, reason: &str) -> String {
-        describe(self.name_process_in_error(pid, MoveError::Obstacle(reason.to_owned())))
+    pub(super) fn name_process_in_obstacle(&self, pid: LocalPid, reason: Reason) -> Reason {
+        self.name_process_in_error(pid, MoveError::Obstacle(reason)).into_reason()
     }
 
     /// Returns whether a process that shares memory with the family's first is exiting. The others then migrate without

@@ -14,13 +14,14 @@ impl HomeWarden {
     /// Builds the reply for a failed request.
     pub(super) fn failure_reply(&self, error: MoveError) -> FromWarden {
         if matches!(error, MoveError::WallClockSkew(_) | MoveError::UnsuitableGuest(_)) {
-            return FromWarden::Refused(vec![describe(error).into()]);
+            return FromWarden::Refused(vec![error.into_reason()]);
         }
         let pid = self.family.representative_pid();
         // If the body is lost, the deputies at home are about to exit.
         let still_runs = describe_exit(pid).is_none() && !self.handoff.placement().is_lost();
         FromWarden::Failed {
             still_runs,
+            code: error.code(),
             is_obstacle: still_runs && error.is_lasting_obstacle(),
             reason: explain_failure(pid, describe(error)).into(),
         }

@@ -114,10 +114,8 @@ impl RestoreError {
             _ => vec![error_chain(self)],
         };
         Failure {
-            code: ExitCode::NotStarted,
-            what: what.to_owned(),
-            why,
             next: (!next.is_empty()).then(|| next.into()),
+            ..Failure::with_texts(ExitCode::NotStarted, what, why)
         }
     }
 }

@@ -125,7 +125,8 @@ fn describe_surroundings(order: &Order, live: &[LocalPid], uid: u32) -> Result<D
 
 /// Finds the state of a frozen process that a restore could not give it again.
 fn check_process(pid: LocalPid, program: LocalPid, mounts: &Mounts) -> Result<(), SaveError> {
-    let mut reasons = obstacles::find_for_checkpoint(pid)?;
+    let mut reasons: Vec<String> =
+        obstacles::find_for_checkpoint(pid)?.into_iter().map(String::from).collect();
     let mut require = |is_met: bool, reason: &str| reasons.extend((!is_met).then(|| reason.to_owned()));
     let namespace = |kind| procfs::namespace(pid, kind);
     let is_as_here = |kind| namespace(kind) == procfs::namespace("self", kind);

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use machine::pid::LocalPid;
 use machine::procfs;
+use machine::reason::ReasonCode;
 use machine::sys::pagemap::{self, Query};
 use migration::travel::image::Layout;
 use migration::travel::layout::{self, InspectedAt};
@@ -21,7 +22,7 @@ pub(super) fn read_layout(
 ) -> Result<(Layout, Vec<FileMapping>, Vec<u64>), SaveError> {
     let listed = procfs::maps_with_flags(pid)?;
     let (layout, obstacles) = layout::from_mappings(pid, listed.clone(), &InspectedAt::Home)?;
-    let obstacles = obstacles.into_iter().filter(|obstacle| obstacle.reason != layout::SHARED_FILE_REASON);
+    let obstacles = obstacles.into_iter().filter(|obstacle| obstacle.code != ReasonCode::SharedFile);
     let mut reasons: Vec<String> = obstacles.map(|obstacle| obstacle.to_string()).collect();
     if listed.iter().any(|(map, _)| map.sysv_segment_id().is_some()) {
         reasons = vec!["it has System V shared memory attached".into()];

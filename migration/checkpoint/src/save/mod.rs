@@ -187,7 +187,7 @@ pub fn save(
             Report::Done => return saved.ok_or_else(|| lost(io::ErrorKind::InvalidData.into())),
             Report::Failed { is_refusal, why } => {
                 let code = if is_refusal { ExitCode::Refused } else { ExitCode::Failed };
-                return Err(Failure { code, what: what.to_owned(), why, next: None });
+                return Err(Failure::with_texts(code, what, why));
             }
         }
     }

@@ -7,6 +7,7 @@ use jobs::program::gate::GATE_SUBCOMMAND;
 use machine::accounts::{is_in_group, load_user, user_name};
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::{self, Process};
+use machine::reason::ReasonCode;
 use transport::NodeId;
 
 use permissions::{Action, CallerRole, HOMING_GROUP};
@@ -155,7 +156,8 @@ pub(crate) fn check_not_homing(process: &Process, homing: &Path, node: &str) -> 
         return Ok(());
     }
     let summary = format!("cannot move {} ({}) from {node}", process.pid, process.comm);
-    Err(Failure::new(ExitCode::Refused, summary, protocol::api::PART_OF_HOMING_REASON)
+    let reason = ReasonCode::PartOfHoming.because("it is a part of homing itself, which cannot be migrated");
+    Err(Failure::with_reasons(ExitCode::Refused, summary, [reason])
         .with_advice("find the PID of the program: homing ps"))
 }
 
@@ -181,7 +183,8 @@ pub(crate) fn check_unprivileged(
     let summary = format!("cannot move {} ({}) from {node}", process.pid, process.comm);
     let reason = format!("{privilege}, and a node that hosts it could abuse these privileges here");
     let hint = "run the program as an unprivileged user, or start the agents with --allow-root";
-    Err(Failure::new(ExitCode::NotAllowed, summary, reason).with_advice(hint))
+    Err(Failure::with_reasons(ExitCode::NotAllowed, summary, [ReasonCode::Privileges.because(reason)])
+        .with_advice(hint))
 }
 
 /// Returns whether a client can be a checkpoint helper. Only such a one has root's real ID, which bounds the number of their requests.

@@ -5,13 +5,14 @@ use std::time::{Duration, Instant};
 use cluster::membership::{self, CaRotation, RotationStep};
 use cluster::{ClusterHandle, Command, State};
 use machine::exit::error_chain;
+use machine::reason::released::CloseReason;
 use protocol::api::{CaReport, Response, RotationReport};
 use transport::endpoint::CLOSE_NORMAL;
 use transport::identity::unix_seconds;
 
 use super::Credentials;
 use crate::clock::is_recent;
-use crate::peers::{Peers, REPLACED_CA_CLOSE_REASON};
+use crate::peers::Peers;
 
 impl Credentials {
     /// Performs this node's part in the current step of a CA rotation, or confirms to the cluster that it is done. Call
@@ -58,7 +59,7 @@ impl Credentials {
         }
         for (_, connection) in peers.connections() {
             if !connection.is_peer_certified_by(authorities_pem) {
-                connection.close(CLOSE_NORMAL, REPLACED_CA_CLOSE_REASON);
+                connection.close(CLOSE_NORMAL, &CloseReason::ReplacedCa.to_string());
             }
         }
     }

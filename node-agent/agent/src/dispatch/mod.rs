@@ -320,7 +320,7 @@ impl Agent {
                 }
                 PeerAction::ForgetLoad(node) => self.balancer.forget_node(node),
                 PeerAction::CheckCloseReason { peer_name, reason } => {
-                    self.log.record_notices(self.node.on_clone_report(&peer_name, &reason));
+                    self.log.record_notices(self.node.on_clone_report(&peer_name, reason));
                     if let Some(reporter) = self.peers.reporter_of_removal() {
                         self.consensus.on_removal_reported(reporter, &self.node);
                     }

@@ -80,7 +80,7 @@ impl Jobs {
             if failures.is_empty() {
                 return result;
             }
-            let failure = Failure { why: failures, ..Failure::new(ExitCode::Failed, summary, "") };
+            let failure = Failure::with_texts(ExitCode::Failed, summary, failures);
             Err(failure.with_advice("run homing cancel again on that node"))
         }
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use cluster::State as ClusterState;
 use cluster::queue::{AttemptEnd, Job, ProgramSpec, Task, TaskId, TaskState, UsageRecord};
+use itertools::Itertools;
 use machine::accounts::user_name;
 use machine::clock::unix_ms;
 use protocol::api::jobs::{JobResponse, JobRow};
@@ -130,6 +131,7 @@ impl<'a> JobRowBuilder<'a> {
         let busiest = nodes.first().filter(|_| usage.first().is_some_and(|usage| usage.processes > 1));
         let location = |(home, pid)| busiest.cloned().unwrap_or_else(|| self.node_of_process(home, pid));
         let counted = if task_index.is_none() && end.is_none() { self.job_for_counting(job) } else { job };
+        let reasons = self.note(subject, &usage, may_read);
         JobRow {
             id: job_or_task_label(job, index),
             name: job.spec.any_name().map(str::to_owned),
@@ -149,7 +151,8 @@ impl<'a> JobRowBuilder<'a> {
             memory_bytes: job.spec.memory_bytes,
             attempt: task.map_or(0, |task| task.attempt),
             code: end.map(|end| end.exit_code()),
-            note: self.note(subject, &usage, may_read),
+            note: reasons.iter().join("; "),
+            reasons,
             submitted_unix_ms: job.at_unix_ms,
             started_unix_ms,
             ended_unix_ms,

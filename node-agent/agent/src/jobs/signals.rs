@@ -134,7 +134,7 @@ fn signal_outcome(summary: String, whole_array: Option<u64>, results: &[SignalRe
     if failures.is_empty() {
         return Ok(JobResponse::Done);
     }
-    Err(Failure { why: failures, ..Failure::new(ExitCode::Failed, summary, "") })
+    Err(Failure::with_texts(ExitCode::Failed, summary, failures))
 }
 
 fn is_not_running(error: &TaskError) -> bool {

@@ -108,8 +108,7 @@ pub(super) async fn suspend(handle: ClusterHandle, id: u64, by: Option<u32>, sum
     let Ok(Ok(state)) = timeout(ANSWER_WAIT, states.wait_for(is_answered)).await else {
         return Ok(JobResponse::Pending);
     };
-    let refused =
-        |why: Vec<String>| Err(Failure { code: ExitCode::Refused, what: summary.clone(), why, next: None });
+    let refused = |why: Vec<String>| Err(Failure::with_texts(ExitCode::Refused, &summary, why));
     let Some(job) = state.queue.job(id).filter(|job| !job.is_finished()) else {
         return refused(vec!["it has finished in the meantime".into()]);
     };

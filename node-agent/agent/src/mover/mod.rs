@@ -14,6 +14,8 @@
 use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
+use machine::reason::Reason;
+use machine::reason::ReasonCode::Other;
 use protocol::api::MigrationPlan;
 use protocol::control::{FromWarden, Offer, ToWarden};
 
@@ -90,19 +92,23 @@ impl Mover {
             (_, Event::WardenMessage(message)) => self.on_warden_message(now, message),
             (State::Moving, Event::WardenLost(reason)) => {
                 let reason = format!("its home warden exited during the move: {reason}");
-                self.fail(ExitCode::Failed, [reason], "check where the process is: homing ps")
+                self.fail(ExitCode::Failed, [Other.because(reason)], "check where the process is: homing ps")
             }
             (_, Event::WardenLost(reason)) => {
                 let reason = format!("its home warden at {home} is not available: {reason}");
-                self.fail(ExitCode::Failed, [reason], "homing doctor")
+                self.fail(ExitCode::Failed, [Other.because(reason)], "homing doctor")
             }
             (State::Moving, Event::ProcessExited) => {
                 let reason = format!("process {pid} has ended during the move");
-                self.fail(ExitCode::Failed, [reason], "check what happened to the process: homing events")
+                self.fail(
+                    ExitCode::Failed,
+                    [Other.because(reason)],
+                    "check what happened to the process: homing events",
+                )
             }
             (_, Event::ProcessExited) => {
                 let reason = format!("process {pid} has ended");
-                self.fail(ExitCode::NotFound, [reason], "list all processes: homing ps --all")
+                self.fail(ExitCode::NotFound, [Other.because(reason)], "list all processes: homing ps --all")
             }
             (State::ConnectingHomeWarden, Event::HomeWardenConnected) if to == home => self.start_recall(now),
             (State::ConnectingHomeWarden, Event::HomeWardenConnected) => {
@@ -146,10 +152,14 @@ impl Mover {
                 vec![Action::ReportProgress { round, bytes_sent: bytes, bytes_total }]
             }
             (State::Moving, FromWarden::Moved(report)) => self.finish(MoveOutcome::Moved(report)),
-            (_, FromWarden::Failed { reason, is_obstacle: true, .. }) => {
-                self.fail(ExitCode::Refused, [reason], "start the program without that feature")
+            (_, FromWarden::Failed { reason, is_obstacle: true, code, .. }) => self.fail(
+                ExitCode::Refused,
+                [code.or_released(&reason).because(reason)],
+                "start the program without that feature",
+            ),
+            (_, FromWarden::Failed { reason, still_runs, code, .. }) => {
+                self.on_warden_failure(code.or_released(&reason).because(reason), still_runs)
             }
-            (_, FromWarden::Failed { reason, still_runs, .. }) => self.on_warden_failure(&reason, still_runs),
             _ => Vec::new(),
         }
     }
@@ -192,26 +202,31 @@ impl Mover {
     fn on_target_reply(&mut self, plan: MigrationPlan, refusals: &[Refusal]) -> Vec<Action> {
         match refusals.first() {
             None if self.command.dry_run => self.finish(MoveOutcome::DryRunPassed(plan)),
-            None => self.fail(ExitCode::Failed, ["the target node replied without starting a warden"], ""),
+            None => self.fail(
+                ExitCode::Failed,
+                [Other.because("the target node replied without starting a warden")],
+                "",
+            ),
             Some(first) => {
                 self.is_refused_by_target = true;
-                let reasons = refusals.iter().map(|refusal| format!("{}: {refusal}", plan.to));
+                let reasons =
+                    refusals.iter().map(|refusal| refusal.code().because(format!("{}: {refusal}", plan.to)));
                 self.fail(first.exit_code(), reasons, &first.reason().fix.unwrap_or_default())
             }
         }
     }
 
-    fn on_warden_failure(&mut self, reason: &str, still_runs: bool) -> Vec<Action> {
+    fn on_warden_failure(&mut self, reason: Reason, still_runs: bool) -> Vec<Action> {
         let phase = match self.state {
             State::ConnectingHomeWarden | State::InspectingProcess => "while inspecting the process",
             State::AwaitingAdmission { .. } => "while waiting for the target",
             State::Moving | State::Finished => "during the move",
         };
-        let reason = format!("{phase}: {reason}");
+        let reason = reason.map(|text| format!("{phase}: {text}"));
         if !still_runs {
             return self.fail(ExitCode::Failed, [reason], "check what happened to the process: homing ps");
         }
-        let reason = format!("{reason}; the program continues at {}", self.command.from);
+        let reason = reason.map(|text| format!("{text}; the program continues at {}", self.command.from));
         self.fail(ExitCode::Failed, [reason], "try again, or run `homing why`")
     }
 
@@ -233,21 +248,15 @@ impl Mover {
                 (ExitCode::UnderWay, format!("no reply from its home warden at {home} for {limit} s"))
             }
         };
-        self.fail(code, [reason], "check where the process is: homing ps")
+        self.fail(code, [Other.because(reason)], "check where the process is: homing ps")
     }
 
     /// Ends the migration with a failure. `next` is advice for the user, or empty if there is none.
-    fn fail(
-        &mut self,
-        code: ExitCode,
-        why: impl IntoIterator<Item: Into<String>>,
-        next: &str,
-    ) -> Vec<Action> {
+    fn fail(&mut self, code: ExitCode, why: impl IntoIterator<Item = Reason>, next: &str) -> Vec<Action> {
         let MoveCommand { pid, from, to, .. } = &self.command;
         let next = (!next.is_empty()).then(|| next.to_owned());
         let what = format!("cannot move {pid} from {from} to {to}");
-        let why = why.into_iter().map(Into::into).collect();
-        self.finish(MoveOutcome::Failed(Failure { code, what, why, next }))
+        self.finish(MoveOutcome::Failed(Failure { next, ..Failure::with_reasons(code, what, why) }))
     }
 
     fn finish(&mut self, outcome: MoveOutcome) -> Vec<Action> {

@@ -1,5 +1,6 @@
 //! Tests of the mover in virtual time, covering every path from command to outcome.
 
+use machine::reason::ReasonCode;
 use migration::cpu::CpuFeatures;
 use protocol::control::{GuestWardenEndpoint, MoveReport, ResourceNeeds};
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
@@ -141,7 +142,7 @@ fn a_dry_run_changes_nothing() {
 
 #[test]
 fn warden_refusal_lists_every_reason() {
-    let reasons = vec!["a shared map".into(), "a device".into()];
+    let reasons = ["a shared map", "a device"].map(|text| ReasonCode::Mapping.because(text)).into();
     let actions = drive(
         recall_command("bravo", false),
         vec![Event::HomeWardenConnected, from_warden(FromWarden::Refused(reasons))],
@@ -162,7 +163,10 @@ fn each_refusal_of_the_target_has_its_exit_code() {
             "Version: bravo: the node uses an incompatible protocol version: x",
         ),
         (Refusal::Unreachable { reason: "lost".into() }, "Refused: bravo: the node does not answer: lost"),
-        (Refusal::Warden { reason: "y".into() }, "Failed: bravo: the node's guest warden did not start: y"),
+        (
+            Refusal::Warden { reason: "y".into(), code: ReasonCode::Other },
+            "Failed: bravo: the node's guest warden did not start: y",
+        ),
     ] {
         for dry_run in [false, true] {
             let events = vec![
@@ -255,7 +259,12 @@ fn late_and_duplicate_events_are_ignored() {
 #[test]
 fn a_warden_that_fails_early_names_the_phase() {
     let failed = || {
-        from_warden(FromWarden::Failed { reason: "no memory".into(), still_runs: true, is_obstacle: false })
+        from_warden(FromWarden::Failed {
+            reason: "no memory".into(),
+            still_runs: true,
+            is_obstacle: false,
+            code: ReasonCode::Other,
+        })
     };
     let actions = drive(recall_command("bravo", false), vec![Event::HomeWardenConnected, failed()]);
     assert_eq!(
@@ -278,6 +287,7 @@ fn exited_program_is_not_reported_as_continuing() {
         reason: "process 7 ended (exit 0)".into(),
         still_runs: false,
         is_obstacle: false,
+        code: ReasonCode::Other,
     });
     let actions = drive(recall_command("bravo", false), vec![Event::HomeWardenConnected, ended]);
     assert_eq!(actions.last().unwrap(), "Failed: while inspecting the process: process 7 ended (exit 0)");

@@ -2,7 +2,8 @@
 
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::Process;
-use protocol::api::{MoveRequest, RefusalReason, Target};
+use machine::reason::ReasonCode;
+use protocol::api::{MoveRequest, Target};
 use protocol::control::Sharing;
 
 use super::ActiveMoves;
@@ -37,7 +38,11 @@ impl ActiveMoves {
         let first = programs.first_process_of(process);
         let family = programs.families.by_home_pid(pid);
         if self.is_moving(first) || family.is_some_and(|family| family.status.moving) {
-            let failure = Failure::new(ExitCode::Refused, summary(), super::MIGRATING_REASON);
+            let failure = Failure::with_reasons(
+                ExitCode::Refused,
+                summary(),
+                [ReasonCode::Migrating.because("busy: moving")],
+            );
             return Err(failure.with_advice("wait until the current move has finished: homing ps -w"));
         }
         if to != home {
@@ -70,10 +75,8 @@ impl ActiveMoves {
                 failure.with_advice(format!("bring the family home first: homing move {home}/{pid} home"))
             );
         }
-        if let Some(RefusalReason { text, fix }) =
-            supervisor.self_test.get().outgoing.filter(|_| from == home)
-        {
-            return Err(Failure { code: ExitCode::Refused, what: summary(), why: vec![text], next: fix });
+        if let Some(obstacle) = supervisor.self_test.get().outgoing.filter(|_| from == home) {
+            return Err(obstacle.into_failure(ExitCode::Refused, summary()));
         }
         // A warden that is still running after the family came home already has its UDP ports.
         if from == home

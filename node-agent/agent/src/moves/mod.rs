@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use machine::clock::unix_ms;
+use machine::reason::ReasonCode;
 use protocol::api::Response;
 use protocol::control::{FromWarden, ToWarden};
 use protocol::view::{MoveInProgress, ProcessRef};
@@ -123,7 +124,7 @@ fn refuse_if_uid_changed(event: mover::Event, uid: u32) -> mover::Event {
     match event {
         mover::Event::WardenMessage(FromWarden::Offer(offer)) if offer.needs.uid != uid => {
             let reason = "the process has changed to another user since the move was requested";
-            mover::Event::WardenMessage(FromWarden::Refused(vec![reason.into()]))
+            mover::Event::WardenMessage(FromWarden::Refused(vec![ReasonCode::Privileges.because(reason)]))
         }
         event => event,
     }
@@ -131,9 +132,6 @@ fn refuse_if_uid_changed(event: mover::Event, uid: u32) -> mover::Event {
 
 /// Capacity of the channel for commands to the home warden. A migration sends at most three.
 const QUEUED_WARDEN_COMMANDS_MAX: usize = 4;
-
-/// The reason with which an agent or a home warden refuses a request during the family's migration.
-pub(crate) const MIGRATING_REASON: &str = "busy: moving";
 
 #[cfg(test)]
 mod tests {

@@ -4,10 +4,10 @@
 use std::net::SocketAddr;
 
 use machine::exit::{ExitCode, Failure};
+use machine::reason::released::CloseReason;
 use protocol::view::EventLevel;
 
 use super::LocalNode;
-use crate::identity::CLONE_CLOSE_REASON_PREFIX;
 use crate::log::Notice;
 
 /// Whether peers report that this node is running on another machine, and at which address.
@@ -23,8 +23,8 @@ pub(crate) enum CloneSuspicion {
 
 impl LocalNode {
     /// Checks whether the reason with which member `peer_name` closed a connection reports this machine as a clone.
-    pub(crate) fn on_clone_report(&mut self, peer_name: &str, reason: &str) -> Option<Notice> {
-        let addr = reason.strip_prefix(CLONE_CLOSE_REASON_PREFIX)?.parse().ok()?;
+    pub(crate) fn on_clone_report(&mut self, peer_name: &str, reason: Option<CloseReason>) -> Option<Notice> {
+        let CloseReason::Cloned(addr) = reason? else { return None };
         let is_first_report = matches!(self.clone_suspicion, CloneSuspicion::NotSuspected);
         self.clone_suspicion = CloneSuspicion::AwaitingProbe(addr);
         is_first_report.then(|| {

@@ -12,6 +12,7 @@ use std::time::Duration;
 use ipc_home::syscall::filter::seccomp_filter;
 use itertools::Itertools;
 use machine::exit::{Failure, OrFail, error_chain};
+use machine::reason::ReasonCode;
 use machine::sys::kernel;
 use migration::arrive::cgroups::FamilyCgroups;
 use migration::leave::capture::CaptureError;
@@ -50,6 +51,7 @@ fn probe_kernel() -> SelfTestObstacles {
     let outgoing = (!kernel::can_discard_locked_pages()).then(|| RefusalReason {
         text: format!("{CANNOT_RETURN}: the kernel lacks MADV_DONTNEED_LOCKED (Linux 5.18)"),
         fix: Some(NEWER_KERNEL_FIX.into()),
+        code: ReasonCode::Kernel,
     });
     SelfTestObstacles { outgoing, incoming: None }
 }
@@ -119,7 +121,7 @@ pub fn doctor_checks(program: &Path) -> Vec<Check> {
     };
     let check = |name, obstacle, ok_detail| match obstacle {
         None => Check::ok(name, ok_detail),
-        Some(RefusalReason { text, fix }) => Check::fail(name, text, fix.unwrap_or_default()),
+        Some(RefusalReason { text, fix, .. }) => Check::fail(name, text, fix.unwrap_or_default()),
     };
     vec![
         check("leaving", outgoing, "programs can migrate away from this machine"),
@@ -148,12 +150,14 @@ fn report_to_obstacles(report: SelfTestReport) -> SelfTestObstacles {
     let hardened = report.is_code_unwritable.then(|| RefusalReason {
         text: "the kernel forbids writing to the code of other processes, which migration requires".into(),
         fix: Some("boot with proc_mem.force_override=ptrace".into()),
+        code: ReasonCode::Kernel,
     });
     let reason = |result: Result<(), SelfTestError>, what: &str| {
         let error = result.err()?;
         Some(RefusalReason {
             text: format!("{what}: {}", error_chain(&error)),
             fix: Some(suggest_fix(&error).into()),
+            code: ReasonCode::Kernel,
         })
     };
     SelfTestObstacles {
@@ -220,7 +224,7 @@ mod tests {
             ..passed()
         });
         assert_eq!(result.outgoing, None);
-        let RefusalReason { text, fix } = result.incoming.unwrap();
+        let RefusalReason { text, fix, .. } = result.incoming.unwrap();
         assert_eq!(text, "this machine cannot restore guest processes: cannot make /proc the root");
         assert!(fix.is_some());
         let result = report_to_obstacles(SelfTestReport {

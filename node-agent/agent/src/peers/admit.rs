@@ -1,5 +1,6 @@
 //! Admits or rejects new connections from other agents.
 
+use machine::reason::released::CloseReason;
 use protocol::control::ToWarden;
 use protocol::view::{EventKind, EventLevel};
 use transport::NodeId;
@@ -8,7 +9,7 @@ use transport::identity::NodeIdentity;
 
 use super::datagrams::receive_datagrams;
 use super::original::serve_same_key_peer;
-use super::{DUPLICATE_CLOSE_REASON, NODE_REMOVED_REASON, PeerAction, Peers};
+use super::{PeerAction, Peers};
 use crate::event::{DialError, IdentityCheckResult, UnverifiedPeer};
 use crate::identity::{IdentityVerdict, MachineIdentity, classify_new_peer};
 
@@ -21,9 +22,9 @@ impl Peers {
             return serve_same_key_peer(connection, id, consensus, self.events.clone());
         }
         if let Some(reason) = self.rejection_reason(id, connection, own) {
-            connection.close(CLOSE_NORMAL, reason);
-            if dialled && reason == REPLACED_CA_CLOSE_REASON {
-                self.on_dial_failed(id, DialError::Other(reason.into()));
+            connection.close(CLOSE_NORMAL, &reason.to_string());
+            if dialled && reason == CloseReason::ReplacedCa {
+                self.on_dial_failed(id, DialError::Other(reason.to_string()));
             }
             return;
         }
@@ -37,12 +38,12 @@ impl Peers {
         id: NodeId,
         connection: &Connection,
         own: &NodeIdentity,
-    ) -> Option<&'static str> {
+    ) -> Option<CloseReason> {
         if self.cluster_state().membership.removed().contains(&id) {
-            return Some(NODE_REMOVED_REASON);
+            return Some(CloseReason::Removed);
         }
         // The connection may predate a rotation of the CA.
-        (!connection.is_peer_certified_by(own.trusted_cas_pem())).then_some(REPLACED_CA_CLOSE_REASON)
+        (!connection.is_peer_certified_by(own.trusted_cas_pem())).then_some(CloseReason::ReplacedCa)
     }
 
     /// Handles a new connection to a member. It is used immediately if no machine has connected as that member before;
@@ -69,7 +70,9 @@ impl Peers {
             self.check_close_reason(id, &reason);
             match new_peer.is_outgoing {
                 // Both sides dialled at the same time, and the other connection is used.
-                true if reason == DUPLICATE_CLOSE_REASON || self.connection_serial(id).is_some() => {
+                true if CloseReason::parse(&reason) == Some(CloseReason::Duplicate)
+                    || self.connection_serial(id).is_some() =>
+                {
                     self.abandon_dial(id)
                 }
                 true => self.on_dial_failed(id, DialError::Other(reason)),
@@ -79,7 +82,7 @@ impl Peers {
         };
         if let Some(reason) = self.rejection_reason(id, &new_peer.connection, own) {
             // The node was removed, or its CA was retired, during the identity check.
-            new_peer.connection.close(CLOSE_NORMAL, reason);
+            new_peer.connection.close(CLOSE_NORMAL, &reason.to_string());
             return self.abandon_dial(id);
         }
         let identity = MachineIdentity::from_report(hello.machine.clone(), hello.member.addr, &capabilities);
@@ -163,6 +166,3 @@ impl Peers {
         self.actions.push(PeerAction::NotifyWardens(ToWarden::NodeGone { node: name.to_owned() }));
     }
 }
-
-/// Close reason for a connection with a certificate from a replaced CA. Peers compare this text, so it must not change.
-pub(crate) const REPLACED_CA_CLOSE_REASON: &str = "the certificate is one of a former authority";

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use machine::reason::released::CloseReason;
 use tokio::time::{sleep, timeout};
 use transport::NodeId;
 use transport::endpoint::{AgentEndpoint, CLOSE_NORMAL, Connection, EndpointError};
@@ -14,11 +15,11 @@ use super::rpc::REQUEST_TIMEOUT;
 pub(super) fn close_duplicate(connection: Connection, duplicates: Arc<()>) {
     // Two references are not waiting duplicates: the one in `Peer` and this one.
     if Arc::strong_count(&duplicates) > CLOSING_CONNECTIONS_MAX + 2 {
-        return connection.close(CLOSE_NORMAL, DUPLICATE_CLOSE_REASON);
+        return connection.close(CLOSE_NORMAL, &CloseReason::Duplicate.to_string());
     }
     tokio::spawn(async move {
         sleep(REQUEST_TIMEOUT).await;
-        connection.close(CLOSE_NORMAL, DUPLICATE_CLOSE_REASON);
+        connection.close(CLOSE_NORMAL, &CloseReason::Duplicate.to_string());
         drop(duplicates);
     });
 }
@@ -29,7 +30,7 @@ pub(super) async fn close_if_silent(connection: Connection) {
     let received = connection.bytes_received();
     let _ = timeout(SILENT_CONNECTION_TIMEOUT, super::capabilities::fetch(&connection)).await;
     if connection.bytes_received() == received {
-        connection.close(CLOSE_NORMAL, DUPLICATE_CLOSE_REASON);
+        connection.close(CLOSE_NORMAL, &CloseReason::Duplicate.to_string());
     }
 }
 
@@ -51,9 +52,6 @@ pub(super) async fn dial_first_reachable(
     let Some(addr) = last else { unreachable!("every member has an address") };
     endpoint.connect(addr, Some(id)).await.map_err(|error| first_error.unwrap_or(error))
 }
-
-/// Close reason for a duplicate connection. Peers compare this text, so it must not change.
-pub(crate) const DUPLICATE_CLOSE_REASON: &str = "there is another connection of this pair";
 
 /// Maximum number of duplicate connections per peer that wait to be closed. Without it, a member could open any number.
 const CLOSING_CONNECTIONS_MAX: usize = 4;

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use cluster::membership::{Membership, Role, node_number};
 use cluster::{PEERS_MAX, StorageFormat};
 use machine::config::UdpPortRange;
+use machine::reason::released::CloseReason;
 use protocol::control::ToWarden;
 use protocol::peer::{Hello, Member, PeerRequest, PeerResponse, Report};
 use protocol::view::{EventKind, EventLevel, describe_removal};
@@ -19,7 +20,7 @@ use super::formats::STORAGE_FORMAT_KEY;
 use super::members::committed_members;
 use super::probe::ECHO_CAPABILITY;
 use super::users::CAPABILITY_USER_NAMES;
-use super::{NODE_REMOVED_REASON, Peer, PeerAction, Peers, send_request};
+use super::{Peer, PeerAction, Peers, send_request};
 use crate::bounds::bounded_report_request;
 use crate::event::Event;
 use crate::identity::MachineIdentity;
@@ -35,7 +36,7 @@ impl Peers {
         let Some(name) = self.members.get(id).map(|member| member.name.clone()) else { return };
         let me = &self.own_name;
         let text = match reason.as_str() {
-            NODE_REMOVED_REASON => return,
+            reason if CloseReason::parse(reason) == Some(CloseReason::Removed) => return,
             "" => format!("{name} is no longer connected to {me}"),
             reason => format!("{name} is no longer connected to {me} ({reason})"),
         };
@@ -183,14 +184,15 @@ impl Peers {
 
     pub(super) fn check_close_reason(&mut self, from: NodeId, reason: &str) {
         let peer_name = self.members.get(from).map_or("a node", |member| &member.name).to_owned();
+        let reason = CloseReason::parse(reason);
         // The first report can also end a dial, if the connection was lost before.
-        if let Some(peer) = self.by_id.get_mut(&from).filter(|_| reason == NODE_REMOVED_REASON)
+        if let Some(peer) = self.by_id.get_mut(&from).filter(|_| reason == Some(CloseReason::Removed))
             && !std::mem::replace(&mut peer.reports_removal, true)
         {
             let text = describe_removal(&self.own_name, &peer_name);
             self.log_node_event(EventLevel::Warning, EventKind::NodeDisconnected, &peer_name, text);
         }
-        self.actions.push(PeerAction::CheckCloseReason { peer_name, reason: reason.to_owned() });
+        self.actions.push(PeerAction::CheckCloseReason { peer_name, reason });
     }
 
     pub(crate) fn on_own_address_changed(&mut self, ip: IpAddr) {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use cluster::swim::Swim;
 use cluster::{Participant, State};
+use machine::reason::released::CloseReason;
 use policy::balance::NodeNumber;
 use protocol::control::ToWarden;
 use protocol::peer::{BodySample, Member, NodeBoot, Report};
@@ -42,8 +43,6 @@ pub(super) mod probe;
 mod rpc;
 pub(super) mod users;
 
-pub(super) use admit::REPLACED_CA_CLOSE_REASON;
-pub(super) use dialling::DUPLICATE_CLOSE_REASON;
 pub(super) use peer::{Peer, peer_warden_ip};
 pub(super) use rpc::{offer_refusals, send_if_connected, send_request, serve};
 
@@ -89,7 +88,7 @@ pub(super) enum PeerAction {
     /// Check whether a peer has closed its connection because it considers this machine's disk a clone, or this node removed.
     CheckCloseReason {
         peer_name: String,
-        reason: String,
+        reason: Option<CloseReason>,
     },
     Log(LogEntry),
 }
@@ -239,7 +238,7 @@ impl Peers {
             // Delay the close: a node that asked to leave is still waiting for the reply.
             tokio::spawn(async move {
                 sleep(REMOVED_NODE_CLOSE_DELAY).await;
-                link.connection.close(CLOSE_NORMAL, NODE_REMOVED_REASON);
+                link.connection.close(CLOSE_NORMAL, &CloseReason::Removed.to_string());
             });
         }
         self.members.remove(id)
@@ -353,9 +352,6 @@ fn next_report_batch(ids: &[NodeId], last: Option<NodeId>) -> Vec<NodeId> {
 
 /// Delay between the removal of a node and the closing of its connection.
 const REMOVED_NODE_CLOSE_DELAY: Duration = Duration::from_millis(500);
-
-/// Close reason that is sent to a removed node. Peers compare this text, so it must not change.
-pub(super) const NODE_REMOVED_REASON: &str = "this node was removed from the cluster";
 
 /// Maximum number of peers that are sent a report per second. It keeps the cost per node the same with a thousand nodes
 /// as with two dozen.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::Participant;
+use machine::reason::released::CloseReason;
 use protocol::peer::{Hello, PeerRequest, PeerResponse};
 use protocol::view::{EventKind, EventLevel};
 use tokio::sync::{mpsc, watch};
@@ -15,7 +16,7 @@ use transport::{Capabilities, NodeId};
 
 use super::{Peers, capabilities, send_request, serve};
 use crate::event::{Event, IdentityCheckResult, UnverifiedPeer};
-use crate::identity::{CLONE_CLOSE_REASON_PREFIX, MachineIdentity, is_later_boot};
+use crate::identity::{MachineIdentity, is_later_boot};
 
 impl UnverifiedPeer {
     /// Starts serving the connection. Only `Hello` and `Capabilities` requests are answered until it is admitted.
@@ -109,7 +110,7 @@ impl Peers {
         at: SocketAddr,
         copy: &MachineIdentity,
     ) {
-        connection.close(CLOSE_NORMAL, &format!("{CLONE_CLOSE_REASON_PREFIX}{at}"));
+        connection.close(CLOSE_NORMAL, &CloseReason::Cloned(at).to_string());
         if self.refused_clones.contains(&copy.machine) {
             return;
         }

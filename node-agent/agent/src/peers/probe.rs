@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use machine::config::UdpPortRange;
+use machine::reason::ReasonCode;
 use policy::balance::Random;
 use protocol::api::{ConnectivityReport, Reachability, RefusalReason, Response};
 use protocol::peer::{EchoSocket, PeerRequest, PeerResponse};
@@ -109,6 +110,7 @@ pub(crate) fn blocked_ports_reason(ports: &UdpPortRange) -> RefusalReason {
     RefusalReason {
         text: "the UDP ports of its wardens are not reachable from this node".into(),
         fix: Some(format!("let UDP {ports} through between the machines in both directions")),
+        code: ReasonCode::Unreachable,
     }
 }
 

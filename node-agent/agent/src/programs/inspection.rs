@@ -189,13 +189,13 @@ fn inspect(process: Process) -> ProcessInspection {
     let pid = process.pid;
     // `obstacles::find` would compare the process with every other one of the node.
     let first_obstacle = || obstacles::find_while_frozen(pid).ok()?.into_iter().next();
-    let unsupported_mapping = || Some(layout::read(pid, &InspectedAt::Home).ok()?.1.first()?.to_string());
+    let unsupported_mapping = || layout::read(pid, &InspectedAt::Home).ok()?.1.into_iter().next();
     // `ProcessInspector::obstacle` reports a tracer, for as long as it is attached.
     let obstacle = if process.tracer == 0 { first_obstacle().or_else(unsupported_mapping) } else { None };
     ProcessInspection {
         process,
         inspected_at: Instant::now(),
-        obstacle: obstacle.map(|obstacle| Text::from(obstacle).into()),
+        obstacle: obstacle.map(|obstacle| Text::from(String::from(obstacle)).into()),
         shared_memory: sharers::writable_shared_memory(pid).unwrap_or_default(),
         memory: ProcessMemory::measure(pid).unwrap_or_default(),
         is_outdated: false,

@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
 use machine::procfs::{self, Process};
+use machine::reason::ReasonCode;
 use machine::runs::LossPolicy;
 use migration::arrive::cgroups;
 use migration::cpu::{CpuFeatures, feature_bits};
@@ -126,17 +127,17 @@ impl ProcessRegistry {
 
     /// Returns why this node lacks the means to host a family besides its current `bodies`.
     pub(crate) fn hosting_refusals(&self, offer: &Offer, bodies: &[BodySample]) -> Vec<Refusal> {
-        if let Some(RefusalReason { text, .. }) = self.supervisor.self_test.get().incoming {
-            return vec![Refusal::Warden { reason: text.into() }];
+        if let Some(RefusalReason { text, code, .. }) = self.supervisor.self_test.get().incoming {
+            return vec![Refusal::Warden { reason: text.into(), code }];
         }
         if let Err(error) = self.supervisor.udp_port_quota.claim(offer.needs.uid) {
-            return vec![Refusal::Warden { reason: error.to_string().into() }];
+            return vec![Refusal::Warden { reason: error.to_string().into(), code: ReasonCode::UdpPorts }];
         }
         let available_bytes = match procfs::available_memory_bytes() {
             Ok(bytes) => bytes,
             Err(error) => {
                 let reason = format!("the agent cannot read /proc/meminfo: {error}");
-                return vec![Refusal::Warden { reason: reason.into() }];
+                return vec![Refusal::Warden { reason: reason.into(), code: ReasonCode::Other }];
             }
         };
         let node_capacity = HostingCapacity {

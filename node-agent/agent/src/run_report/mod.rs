@@ -21,8 +21,6 @@ use crate::programs::runs::Runs;
 use meter::RunMeter;
 use sample::{Readings, Sampler};
 
-pub(crate) use obstacle::remedy_for;
-
 mod coverage;
 pub(crate) mod guest_times;
 mod meter;

@@ -69,13 +69,6 @@ impl RunLoad {
     }
 }
 
-/// Returns the remedy for a warden's reason to refuse a migration, if one is known.
-pub(crate) fn remedy_for(refusal: &str) -> Option<&'static str> {
-    Some(obstacle_of_refusal(refusal))
-        .filter(|kind| *kind != RunObstacle::CannotMigrate)
-        .map(RunObstacle::remedy)
-}
-
 /// Wardens send their reasons as text.
 fn obstacle_of_refusal(refusal: &str) -> RunObstacle {
     if refusal.contains("writable memory shared with a file") {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use machine::exit::error_chain;
+use machine::reason::ReasonCode;
 use protocol::control::{Offer, ToWarden, WardenStatus};
 use protocol::peer::PeerResponse;
 use tokio::sync::mpsc;
@@ -86,7 +87,11 @@ pub(crate) async fn start_guest_warden(
             Event::WardenStatusReceived { socket, requested_at, status: Ok(status) }.send_to(&events).await;
             PeerResponse::Accepted(accept)
         }
-        Err(error) => PeerResponse::Refused(vec![Refusal::Warden { reason: error_chain(&error).into() }]),
+        Err(error) => {
+            let has_no_ports = matches!(error, WardenError::NoUdpPorts(_));
+            let code = if has_no_ports { ReasonCode::UdpPorts } else { ReasonCode::Other };
+            PeerResponse::Refused(vec![Refusal::Warden { reason: error_chain(&error).into(), code }])
+        }
     }
 }
 

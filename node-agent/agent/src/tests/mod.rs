@@ -8,6 +8,7 @@ use cluster::Participant;
 use machine::config::{NodeDirs, NodeFile};
 use machine::exit::{ExitCode, Failure};
 use machine::procfs;
+use machine::reason::ReasonCode;
 use migration::cpu::CpuFeatures;
 use protocol::api::{MoveRequest, Request, Response, Target};
 use protocol::control::{
@@ -263,7 +264,9 @@ async fn move_to_unreachable_node_is_refused() {
 async fn warden_refusal_is_reported_without_side_effects() {
     let mut alpha = alpha();
     alpha.mock_warden(|alpha, message| match message {
-        ToWarden::Prepare => Some(FromWarden::Refused(vec!["7f00-7f10 rw-s is shared".into()])),
+        ToWarden::Prepare => {
+            Some(FromWarden::Refused(vec![ReasonCode::Mapping.because("7f00-7f10 rw-s is shared")]))
+        }
         _ => Some(FromWarden::Status(alpha.status("alpha"))),
     });
     let responses = alpha.start_move("bravo", true);
@@ -306,11 +309,11 @@ async fn migration_home_is_recorded() {
 async fn a_move_that_a_sharers_move_includes_is_not_logged_as_failed() {
     let mut alpha = alpha();
     let process = alpha.agent.programs.first_process_of(&alpha.process);
-    let busy = format!("{} 7", protocol::control::ALREADY_MIGRATING_REASON);
-    for (reason, is_logged) in [(busy.as_str(), false), ("device memory", true)] {
-        alpha.agent.on_move_failed(process, &Failure::new(ExitCode::Refused, "cannot move", reason), None);
+    for (code, is_logged) in [(ReasonCode::Superseded, false), (ReasonCode::Mapping, true)] {
+        let failure = Failure::with_reasons(ExitCode::Refused, "cannot move", [code.because("any words")]);
+        alpha.agent.on_move_failed(process, &failure, None);
         let events = alpha.agent.log.latest(usize::MAX, Caller::ROOT);
-        assert_eq!(events.iter().any(|event| event.text.contains("was not migrated")), is_logged, "{reason}");
+        assert_eq!(events.iter().any(|event| event.text.contains("was not migrated")), is_logged, "{code:?}");
     }
 }
 

@@ -20,8 +20,12 @@ pub(super) fn render(command: &Command) -> String {
     // Describing an object can add further ones.
     while let Some(&(object, parameter)) = page.objects.get(objects.len()) {
         let summary = to_markdown(&parameter.unwrap_or(object).summary());
-        let rows = page.rows(object, parameter);
-        objects.push(format!("### {}\n\n{summary}\n\n{TABLE_HEAD}{rows}", title(object, parameter)));
+        let table = if is_long_enum(object) {
+            variant_table(object)
+        } else {
+            TABLE_HEAD.to_owned() + &page.rows(object, parameter)
+        };
+        objects.push(format!("### {}\n\n{summary}\n\n{table}", title(object, parameter)));
     }
     objects.sort();
     blocks.iter().chain(&objects).map(|block| block.trim_end()).join("\n\n") + "\n"
@@ -98,7 +102,7 @@ impl<'a> Page<'a> {
     }
 
     fn describe_own_type(&mut self, item: &'a Declaration, parameter: Option<&'a Declaration>) -> String {
-        if item.line.starts_with("enum ") {
+        if item.line.starts_with("enum ") && !is_long_enum(item) {
             return item.members().iter().map(|variant| describe_variant(item, variant)).join(", ");
         }
         if let Some((_, inner)) = item.line.strip_suffix(");").and_then(|line| line.split_once('(')) {
@@ -123,6 +127,17 @@ impl<'a> Page<'a> {
             ),
         }
     }
+}
+
+/// Such an enum gets a table of its own.
+fn is_long_enum(item: &Declaration) -> bool {
+    item.line.starts_with("enum ") && item.members().len() > 30
+}
+
+fn variant_table(item: &Declaration) -> String {
+    let row =
+        |variant| format!("| {} | {} |\n", describe_variant(item, variant), to_markdown(&variant.summary()));
+    "| value | meaning |\n|---|---|\n".to_owned() + &item.members().iter().map(row).join("")
 }
 
 fn describe_variant(item: &Declaration, variant: &Declaration) -> String {
@@ -191,7 +206,8 @@ fn links_to_rust_items_become_plain_names() {
 const ROOT_PREFIX: &str = "Printed by ";
 
 /// The directories with the types that are printed.
-const SOURCES: [&str; 6] = [
+const SOURCES: [&str; 7] = [
+    "migration/machine/src",
     "node-agent/cli/src",
     "node-agent/agent/src/doctor",
     "node-agent/protocol/src",

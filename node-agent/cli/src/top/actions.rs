@@ -144,10 +144,7 @@ async fn control_job(feed: &Feed, request: JobRequest) -> Result<(), Failure> {
 fn rank_nodes(report: &WhyReport) -> Result<Vec<MoveOption>, Failure> {
     if let (Some(obstacle), []) = (report.holds.first(), report.nodes.as_slice()) {
         let what = format!("cannot move {} ({})", report.pid, report.command);
-        return Err(Failure {
-            next: obstacle.fix.clone(),
-            ..Failure::new(ExitCode::Refused, what, &obstacle.text)
-        });
+        return Err(obstacle.clone().into_failure(ExitCode::Refused, what));
     }
     let refusal = |node: &NodeEligibility| {
         // Nothing that keeps a process from the guests keeps it from its home.
@@ -184,7 +181,7 @@ mod tests {
 
     #[test]
     fn nodes_are_ranked_by_their_saving_and_refusals_come_last() {
-        let reason = |text: &str| RefusalReason { text: text.into(), fix: None };
+        let reason = |text: &str| RefusalReason::new(machine::reason::ReasonCode::Other.because(text), None);
         let node = |name: &str, saves_s: Option<f64>, reasons: Vec<RefusalReason>| NodeEligibility {
             node: name.into(),
             reasons,

@@ -26,7 +26,7 @@ pub enum OptionError {
 
 impl From<OptionError> for Failure {
     fn from(error: OptionError) -> Failure {
-        Failure { code: ExitCode::Usage, what: error.to_string(), why: Vec::new(), next: None }
+        Failure::with_texts(ExitCode::Usage, error.to_string(), Vec::new())
     }
 }
 

@@ -74,7 +74,7 @@ impl JobClient {
                 let lost = "the reply to the first request was lost, and the next one has failed".to_owned();
                 let why = [lost].into_iter().chain(failure.why).collect();
                 let what = "cannot determine whether the job is queued".to_owned();
-                let failure = Failure { code: ExitCode::NoAgent, what, why, next: None };
+                let failure = Failure::with_texts(ExitCode::NoAgent, what, why);
                 Err(failure
                     .with_advice("the job may be queued: check homing jobs --all before you submit it again"))
             }

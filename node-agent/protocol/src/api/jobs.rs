@@ -2,6 +2,7 @@
 
 use cluster::queue::{JobChange, JobOwner, JobSpec, OsBytes, SignalTarget, TaskId};
 use jobs::output::{OutputChunk, Stream};
+use machine::reason::{Reason, released};
 use serde::{Deserialize, Serialize};
 use transport::wire::added;
 
@@ -325,6 +326,17 @@ pub struct JobRow {
     /// How long the task has been suspended since its start.
     #[serde(default, with = "added")]
     pub suspended_ms: u64,
+    /// The parts of `note`, with their codes. An agent of release 0.3.0 or earlier sends none.
+    #[serde(default, with = "added")]
+    pub reasons: Vec<Reason>,
+}
+
+impl JobRow {
+    /// Returns the parts of the note, whichever release has written it.
+    #[must_use]
+    pub fn note_parts(&self) -> Vec<Reason> {
+        if self.reasons.is_empty() { released::parse_note(&self.note) } else { self.reasons.clone() }
+    }
 }
 
 /// Maximum number of rows per response. Long rows can fill a message sooner.

@@ -2,7 +2,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use machine::exit::{ExitCode, Failure};
+use machine::reason::{Reason, ReasonCode};
 use serde::{Deserialize, Serialize};
+use transport::text::Text;
 use transport::wire::added;
 
 use crate::view::ConversationEnd;
@@ -190,6 +193,33 @@ pub struct RefusalReason {
     pub text: String,
     /// How to remove the obstacle, if that is possible.
     pub fix: Option<String>,
+    /// The kind of obstacle.
+    #[serde(default, with = "added")]
+    pub code: ReasonCode,
+}
+
+impl RefusalReason {
+    /// Creates an obstacle with its fix, if there is one.
+    #[must_use]
+    pub fn new(reason: Reason, fix: Option<&str>) -> RefusalReason {
+        RefusalReason {
+            code: reason.code,
+            text: Text::from(String::from(reason)).into(),
+            fix: fix.map(Into::into),
+        }
+    }
+
+    /// Returns the failure of the operation `what`, which this obstacle prevents.
+    #[must_use]
+    pub fn into_failure(self, code: ExitCode, what: String) -> Failure {
+        Failure { next: self.fix, ..Failure::with_reasons(code, what, [self.code.because(self.text)]) }
+    }
+}
+
+impl From<Failure> for RefusalReason {
+    fn from(failure: Failure) -> RefusalReason {
+        RefusalReason { text: failure.why.join("; "), fix: failure.next, code: failure.stated_cause }
+    }
 }
 
 /// The Raft status, as one node sees it.

@@ -1,6 +1,7 @@
 //! The reasons why a node does not accept a family.
 
 use machine::exit::ExitCode;
+use machine::reason::ReasonCode;
 use machine::units::format_mib;
 use migration::cpu::{self, MicroarchLevel};
 use serde::{Deserialize, Serialize};
@@ -72,6 +73,9 @@ pub enum Refusal {
     Warden {
         /// The warden's error message, or the error from starting it.
         reason: Text,
+        /// The kind of that error.
+        #[serde(default, with = "transport::wire::added")]
+        code: ReasonCode,
     },
     /// The node is closed to guest processes, by the cluster or by its owner.
     #[error("the node is closed to guest processes")]
@@ -105,6 +109,26 @@ impl Refusal {
         }
     }
 
+    /// Returns the kind of the refusal.
+    #[must_use]
+    pub fn code(&self) -> ReasonCode {
+        match self {
+            Refusal::NotHome => ReasonCode::Other,
+            Refusal::Root => ReasonCode::Privileges,
+            Refusal::CpuFlags { .. } | Refusal::CpuState { .. } | Refusal::CpuStateSize { .. } => {
+                ReasonCode::Cpu
+            }
+            Refusal::Memory { .. } => ReasonCode::Memory,
+            Refusal::Families => ReasonCode::Families,
+            Refusal::Threads { .. } => ReasonCode::ProcessState,
+            Refusal::Unreachable { .. } => ReasonCode::Unreachable,
+            Refusal::Version { .. } => ReasonCode::Version,
+            Refusal::Warden { reason, code } => code.or_released(reason),
+            Refusal::Closed => ReasonCode::Closed,
+            Refusal::PidMax { .. } | Refusal::Rseq { .. } => ReasonCode::Kernel,
+        }
+    }
+
     /// Returns the refusal as text, with a suggested fix.
     #[must_use]
     pub fn reason(&self) -> RefusalReason {
@@ -122,8 +146,7 @@ impl Refusal {
             Refusal::Version { .. } => Some(
                 "install the same version on both nodes; a program that left home before the upgrade must come home first, or finish if it is confined",
             ),
-            // Earlier releases send this text too, and could not decode a new variant.
-            Refusal::Warden { reason } if reason.to_string().contains("UDP ports") => Some(NO_UDP_PORTS_HINT),
+            Refusal::Warden { .. } if self.code() == ReasonCode::UdpPorts => Some(NO_UDP_PORTS_HINT),
             Refusal::Warden { .. } => Some("run `homing doctor` on that node"),
             Refusal::PidMax { .. } => Some("run on that node: sysctl -w kernel.pid_max=4194304"),
             Refusal::Rseq { .. } => Some(
@@ -131,7 +154,7 @@ impl Refusal {
             ),
             Refusal::Closed => Some("choose another node; `homing nodes` shows why this one is closed"),
         };
-        RefusalReason { text: Text::from(self.to_string()).into(), fix: fix.map(Into::into) }
+        RefusalReason::new(self.code().because(self.to_string()), fix)
     }
 }
 

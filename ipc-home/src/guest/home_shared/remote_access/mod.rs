@@ -221,7 +221,7 @@ impl GuestFamily {
             end_with_sigbus(&mut self.bodies, tid, &reason);
             return Err(ThreadLost);
         }
-        self.bodies.uplink.request_come_home(reason);
+        self.bodies.uplink.request_come_home_for_shared(reason);
         match pending.stepping {
             Some(stepping) => self.abandon_stepping(tid, task, stepping),
             None if self.bodies.freeze.is_active => self.hold_for_freeze(tid, task, INTERRUPT_STOP),

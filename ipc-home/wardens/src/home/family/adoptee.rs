@@ -2,6 +2,7 @@
 
 use machine::pid::LocalPid;
 use machine::procfs;
+use machine::reason::ReasonCode;
 use machine::sys::wait;
 use migration::leave::capture::{InjectionMethod, capture};
 use migration::leave::clone_vm::is_alone_in_memory;
@@ -75,7 +76,8 @@ impl Family {
         if layout.vmas.iter().any(|vma| reserved.overlaps(vma.start..vma.end)) {
             return Err(MoveError::ReservedRegionOccupied);
         }
-        mapped_file_obstacle(pid)?.map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))?;
+        mapped_file_obstacle(pid)?
+            .map_or(Ok(()), |text| Err(MoveError::Obstacle(ReasonCode::Mapping.because(text))))?;
         self.file_leases().monitor_mappings(pid, &Default::default())??;
         self.file_leases().monitor_private_mappings(pid)?;
 
@@ -118,5 +120,5 @@ pub(super) fn release_stray(pid: LocalPid, event: wait::Event) -> bool {
 }
 
 fn require(condition: bool, obstacle: &str) -> Result<(), MoveError> {
-    if condition { Ok(()) } else { Err(MoveError::Obstacle(obstacle.to_owned())) }
+    if condition { Ok(()) } else { Err(MoveError::Obstacle(ReasonCode::Other.because(obstacle))) }
 }

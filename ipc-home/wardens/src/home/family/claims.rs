@@ -11,7 +11,6 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::fs::{File, TryLockError};
 
-use ipc_messages::control::ALREADY_MIGRATING_REASON;
 use machine::pid::LocalPid;
 use machine::procfs;
 
@@ -21,7 +20,7 @@ pub(in crate::home) struct MigrationLocks(HashMap<LocalPid, File>);
 
 /// Another warden is migrating this process.
 #[derive(Debug, thiserror::Error)]
-#[error("{ALREADY_MIGRATING_REASON} {0} and the processes that share memory with it")]
+#[error("busy: another move is already migrating process {0} and the processes that share memory with it")]
 pub(in crate::home) struct AlreadyMigrating(LocalPid);
 
 impl MigrationLocks {

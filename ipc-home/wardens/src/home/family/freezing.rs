@@ -23,7 +23,7 @@ impl Family {
         area: Option<RecoveryArea>,
     ) -> Result<(FrozenProcess, RecoveryArea), MoveError> {
         if let Some(reason) = obstacles::find_before_freeze(pid) {
-            return Err(MoveError::Obstacle(reason.to_owned()));
+            return Err(MoveError::Obstacle(reason));
         }
         let frozen = FrozenProcess::new(pid, &self.waiter)?;
         let find_area = || RecoveryArea::find_unused(&frozen);

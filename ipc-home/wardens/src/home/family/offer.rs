@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use ipc_home::deputy::changing_file_obstacle;
 use machine::pid::LocalPid;
 use machine::procfs;
-use migration::cpu::CpuFeatures;
-use migration::cpu::MicroarchLevel;
+use machine::reason::{Reason, ReasonCode};
+use migration::cpu::{CpuFeatures, MicroarchLevel};
 use migration::leave::sharers::MemorySharers;
 use migration::leave::{cpu_number, obstacles};
 use migration::travel::home_shared;
@@ -15,7 +15,6 @@ use migration::travel::layout::{self, InspectedAt};
 use migration::travel::shared_space::Allowance;
 use rustix::process::{Pid, getpriority_process};
 use transport::Epoch;
-use transport::text::truncate_reasons;
 
 use super::Family;
 use super::claims;
@@ -34,13 +33,13 @@ enum OfferError {
     ProcessUnreadable(#[from] io::Error),
     #[error(transparent)]
     AlreadyMigrating(#[from] claims::AlreadyMigrating),
-    #[error("{}", .0.join("; "))]
-    Obstacles(Vec<String>),
+    #[error("the family cannot migrate")]
+    Obstacles(Vec<Reason>),
 }
 
 impl OfferError {
     fn is_transient(&self) -> bool {
-        matches!(self, OfferError::Obstacles(all) if all.iter().all(|reason| obstacles::is_transient(reason)))
+        matches!(self, OfferError::Obstacles(all) if all.iter().all(|reason| reason.code == ReasonCode::Vfork))
     }
 }
 
@@ -56,9 +55,7 @@ impl Family {
         }
         self.program_uid = needs.as_ref().ok().map(|needs| needs.uid).or(self.program_uid);
         match needs {
-            Ok(_) if let Some(reason) = self.cpu_timer_obstacle() => {
-                FromWarden::Refused(truncate_reasons(vec![reason]))
-            }
+            Ok(_) if let Some(reason) = self.cpu_timer_obstacle() => FromWarden::Refused(vec![reason]),
             Ok(needs) => FromWarden::Offer(Offer {
                 process: self.context.first_process,
                 home_name: self.context.settings.node_name.clone(),
@@ -67,13 +64,16 @@ impl Family {
                 home_key: self.context.key.hash(),
                 needs,
             }),
-            Err(refusal) => FromWarden::Refused(truncate_reasons(match refusal {
+            Err(refusal) => FromWarden::Refused(match refusal {
                 OfferError::ProcessUnreadable(error) => {
-                    vec![explain_failure(self.representative_pid(), describe(error))]
+                    vec![
+                        ReasonCode::Other
+                            .because(explain_failure(self.representative_pid(), describe(error))),
+                    ]
                 }
-                OfferError::AlreadyMigrating(busy) => vec![busy.to_string()],
+                OfferError::AlreadyMigrating(busy) => vec![MoveError::from(busy).into_reason()],
                 OfferError::Obstacles(reasons) => reasons,
-            })),
+            }),
         }
     }
 
@@ -109,20 +109,24 @@ impl Family {
             if !found.is_empty() && self.context.is_exiting_memory_sharer(other) {
                 continue;
             }
-            reasons.extend(found.iter().map(|reason| self.context.name_process_in_obstacle(other, reason)));
+            reasons
+                .extend(found.into_iter().map(|reason| self.context.name_process_in_obstacle(other, reason)));
             needs.processes += 1;
             needs.threads +=
                 procfs::threads(other).map_or(0, |threads| u32::try_from(threads.len()).unwrap_or(0));
             needs.memory_bytes += Footprint::read(other).unwrap_or_default().total_bytes;
         }
-        reasons.extend(sharers.obstacles());
+        let shared = |text: String| ReasonCode::SharedMemory.because(text);
+        reasons.extend(sharers.obstacles().into_iter().map(shared));
         if sharers.shares_memory() {
             let is_confined = self.context.confinement()?.is_some();
             // A process that has exited no longer shares anything.
-            reasons.extend(sharers.pids.iter().find_map(|pid| named_shm_obstacle(*pid, is_confined).ok()?));
+            reasons.extend(
+                sharers.pids.iter().find_map(|pid| named_shm_obstacle(*pid, is_confined).ok()?).map(shared),
+            );
         }
         if reasons.is_empty() && self.detaches_new_processes {
-            reasons.extend(sharers.space_obstacle(Allowance::Balanced { reserved: 0 }));
+            reasons.extend(sharers.space_obstacle(Allowance::Balanced { reserved: 0 }).map(shared));
         }
         if sharers.is_alone() {
             reasons.extend(self.obstacle_to_leaving_alone(&sharers)?);
@@ -144,24 +148,31 @@ impl Family {
     }
 
     /// Returns why the first process cannot leave its shared memory at home. Its threads are checked when it is frozen.
-    fn obstacle_to_leaving_alone(&self, sharers: &MemorySharers) -> io::Result<Option<String>> {
+    fn obstacle_to_leaving_alone(&self, sharers: &MemorySharers) -> io::Result<Option<Reason>> {
         if self.context.confinement()?.is_some() {
-            return Ok(Some(MoveError::ConfinedCannotLeaveAlone.to_string()));
+            return Ok(Some(MoveError::ConfinedCannotLeaveAlone.into_reason()));
         }
         let (layout, _) = layout::read(self.context.pid, &InspectedAt::HomeWriteTracked(sharers.plan()))?;
-        Ok(home_shared::check_layout(&layout).err().map(|error| error.to_string()))
+        Ok(home_shared::check_layout(&layout)
+            .err()
+            .map(|error| ReasonCode::SharedMemory.because(error.to_string())))
     }
 
     /// Returns the reasons why one process cannot leave home.
-    async fn process_obstacles(&self, pid: LocalPid) -> io::Result<Vec<String>> {
+    async fn process_obstacles(&self, pid: LocalPid) -> io::Result<Vec<Reason>> {
         // Inspect on another thread, so that progress reports to the agent continue for a large family.
         let is_balanced = self.detaches_new_processes;
         let inspection = tokio::task::spawn_blocking(move || inspect_obstacles(pid, is_balanced));
         let mut reasons = tokio::time::timeout(INSPECTION_TIMEOUT, inspection).await???;
         if let Some(policy) = self.context.confinement()? {
-            reasons.extend(policy.obstacles(pid)?);
+            reasons.extend(policy.obstacles(pid)?.into_iter().map(|text| ReasonCode::Confined.because(text)));
         }
-        reasons.extend(self.context.obstacles_to_joining_family(pid)?);
+        reasons.extend(
+            self.context
+                .obstacles_to_joining_family(pid)?
+                .into_iter()
+                .map(|text| ReasonCode::SharedMemory.because(text)),
+        );
         Ok(reasons)
     }
 
@@ -175,15 +186,18 @@ impl Family {
     }
 }
 
-fn inspect_obstacles(pid: LocalPid, is_balanced: bool) -> io::Result<Vec<String>> {
+fn inspect_obstacles(pid: LocalPid, is_balanced: bool) -> io::Result<Vec<Reason>> {
     let mut reasons = obstacles::find(pid)?;
-    reasons.extend(layout::read(pid, &InspectedAt::Home)?.1.iter().map(ToString::to_string));
+    reasons.extend(layout::read(pid, &InspectedAt::Home)?.1);
     // A file with a writable shared mapping has already been reported above.
     if reasons.is_empty() {
-        reasons.extend(mapped_file_obstacle(pid)?);
+        reasons.extend(mapped_file_obstacle(pid)?.map(|text| ReasonCode::Mapping.because(text)));
     }
     if is_balanced && reasons.is_empty() {
-        reasons.extend(changing_file_obstacle(pid).or_else(|| cpu_number::obstacle(pid, false)));
+        let cpu_number = || cpu_number::obstacle(pid, false).map(|text| ReasonCode::Cpu.because(text));
+        reasons.extend(
+            changing_file_obstacle(pid).map(|text| ReasonCode::Mapping.because(text)).or_else(cpu_number),
+        );
     }
     Ok(reasons)
 }

@@ -5,6 +5,7 @@
 use ipc_home::deputy::changing_file_obstacle;
 use machine::pid::LocalPid;
 use machine::procfs::{self, Process, StoppedProcess};
+use machine::reason::ReasonCode::{Confined, Cpu, Mapping};
 use migration::leave::freeze::FrozenProcess;
 use migration::leave::{cpu_number, obstacles};
 
@@ -22,14 +23,16 @@ impl Family {
         self.check_privileges(frozen)?;
         let mut reasons = obstacles::find_while_frozen(frozen.pid)?;
         if self.is_balanced() {
-            reasons.extend(changing_file_obstacle(frozen.pid));
+            reasons.extend(changing_file_obstacle(frozen.pid).map(|text| Mapping.because(text)));
         }
-        reasons.extend(self.cpu_number_obstacle(frozen.pid, self.has_larger_guest));
+        reasons.extend(
+            self.cpu_number_obstacle(frozen.pid, self.has_larger_guest).map(|text| Cpu.because(text)),
+        );
         // A family that adopts is not confined, and its first process may be gone.
         if self.deputy.is_none()
             && let Some(policy) = self.context.confinement()?
         {
-            reasons.extend(policy.obstacles(frozen.pid)?);
+            reasons.extend(policy.obstacles(frozen.pid)?.into_iter().map(|text| Confined.because(text)));
         }
         reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))
     }
@@ -43,7 +46,7 @@ impl Family {
     ) -> Result<(), MoveError> {
         self.check_thread_privileges(pid, &state.process)?;
         let mut reasons = obstacles::find_after_exec(pid, state)?;
-        reasons.extend(self.cpu_number_obstacle(pid, self.has_larger_guest));
+        reasons.extend(self.cpu_number_obstacle(pid, self.has_larger_guest).map(|text| Cpu.because(text)));
         reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))
     }
 

@@ -4,6 +4,7 @@
 
 use machine::pid::LocalPid;
 use machine::procfs;
+use machine::reason::{Reason, ReasonCode};
 use machine::sys::ptrace;
 use migration::leave::capture::CaptureError;
 use migration::leave::timers;
@@ -14,13 +15,16 @@ use crate::control::KernelRequirements;
 
 impl Family {
     /// Returns why the family cannot leave home, if one of its processes runs a CPU-time interval timer.
-    pub(super) fn cpu_timer_obstacle(&self) -> Option<String> {
+    pub(super) fn cpu_timer_obstacle(&self) -> Option<Reason> {
         if self.deputy.is_some() {
             return None;
         }
         let has_timer = |pid: &LocalPid| timers::may_use_cpu_timer(*pid) && self.runs_cpu_timer(*pid);
         let pid = self.pids().into_iter().find(has_timer)?;
-        Some(self.context.name_process_in_obstacle(pid, &CaptureError::CpuTimerRunning.to_string()))
+        Some(self.context.name_process_in_obstacle(
+            pid,
+            ReasonCode::ProcessState.because(CaptureError::CpuTimerRunning.to_string()),
+        ))
     }
 
     /// Returns whether a process runs a CPU-time interval timer. If the probe fails, the migration reports the reason

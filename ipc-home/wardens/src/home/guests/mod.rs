@@ -32,7 +32,6 @@ use super::family::loss::LossCause;
 use super::{Event, EventSender, Family, HandoffState, MoveError, MoveResult, Transfers};
 use crate::backlog::Backlog;
 use crate::clocks::Clocks;
-use crate::control::SILENT_GUEST_REASON;
 use crate::endpoints::rebind_if_ip_changed;
 use crate::link::LinkMonitor;
 use crate::messages::{GuestKill, ToGuest};
@@ -103,13 +102,13 @@ impl Guest {
         if is_covered {
             let silent_s = link.time_since_ack().as_secs();
             return format!(
-                "its warden at {node} {SILENT_GUEST_REASON} {silent_s} s; unless it responds, the program continues at \
+                "its warden at {node} has not answered for {silent_s} s; unless it responds, the program continues at \
                  home from its recovery point"
             );
         }
         let seconds_until = |limit: Duration| limit.saturating_sub(link.silence_duration()).as_secs();
         format!(
-            "its warden at {node} {SILENT_GUEST_REASON} {} s; unless it responds within {} s, the program is \
+            "its warden at {node} has not answered for {} s; unless it responds within {} s, the program is \
              lost, and exits with status {JOB_LOST_STATUS} in about {} s (check that the machines can reach \
              each other on the wardens' UDP ports)",
             link.time_since_ack().as_secs(),

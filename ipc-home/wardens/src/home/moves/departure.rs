@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use ipc_home::confinement::ConfinementPolicy;
 use machine::pid::LocalPid;
+use machine::reason::{Reason, ReasonCode};
 use migration::leave::capture::{InjectionMethod, capture};
 use migration::leave::deputize::turn_into_deputy;
 use migration::leave::freeze::FrozenProcess;
@@ -11,7 +12,7 @@ use migration::process::call_site::RecoveryArea;
 use migration::process::reserved_region::ReservedRegion;
 use migration::travel::home_shared;
 use migration::travel::image::{Backing, FamilyImage, Layout, ProcessImage};
-use migration::travel::layout::{self, InspectedAt, MappingObstacle};
+use migration::travel::layout::{self, InspectedAt};
 use migration::travel::pages::DirtyCriterion;
 use migration::travel::tracking::SharedWriteHistory;
 use migration::travel::uffd_events::UffdEvents;
@@ -239,10 +240,11 @@ fn check_shared_memory_users(family: &Family) -> MoveResult {
     if !family.memory_sharers.shares_memory() {
         return Ok(());
     }
-    let mut reasons = family.memory_sharers.obstacles();
+    let shared = |text| ReasonCode::SharedMemory.because(text);
+    let mut reasons: Vec<_> = family.memory_sharers.obstacles().into_iter().map(shared).collect();
     for pid in &family.memory_sharers.pids {
         for reason in family.context.obstacles_to_joining_family(*pid)? {
-            reasons.push(family.context.name_process_in_obstacle(*pid, &reason));
+            reasons.push(family.context.name_process_in_obstacle(*pid, shared(reason)));
         }
     }
     reasons.into_iter().next().map_or(Ok(()), |reason| Err(MoveError::Obstacle(reason)))
@@ -253,9 +255,7 @@ fn read_movable_layout(pid: LocalPid, side: &InspectedAt) -> MoveResult<Layout> 
 }
 
 /// Returns a layout unless it has an obstacle.
-pub(in crate::home) fn require_movable(
-    (layout, obstacles): (Layout, Vec<MappingObstacle>),
-) -> MoveResult<Layout> {
+pub(in crate::home) fn require_movable((layout, obstacles): (Layout, Vec<Reason>)) -> MoveResult<Layout> {
     obstacles.into_iter().next().map_or(Ok(layout), |obstacle| Err(MoveError::UnmovableMapping(obstacle)))
 }
 

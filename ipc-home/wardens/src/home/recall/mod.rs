@@ -26,6 +26,8 @@ pub(super) struct AutoRecall {
     pending_cause: Option<RecallCause>,
     /// The last cause that was only the cost of remote accesses, with that cost.
     costly_trips: Option<(RecallCause, TripCost)>,
+    /// The last cause that was a use of shared memory that has stayed at home.
+    home_shared_use: Option<RecallCause>,
     /// The epoch that began with the last automatic recall.
     last_recall_epoch: Option<Epoch>,
     /// After a failed recall, the time of the next attempt and the current backoff.
@@ -72,6 +74,18 @@ impl AutoRecall {
         if family.may_come_home() {
             self.record_cause(cause, Instant::now());
         }
+    }
+
+    pub(super) fn request_for_guest(
+        &mut self,
+        cause: RecallCause,
+        is_for_home_shared: bool,
+        family: &Family,
+    ) {
+        if is_for_home_shared {
+            self.home_shared_use = Some(cause.clone());
+        }
+        self.request(cause, family);
     }
 
     /// Requests a recall for the cost of remote accesses, unless one is pending for another cause.
@@ -148,7 +162,10 @@ impl AutoRecall {
         // The balancer must find the cooldown as soon as the agent has read the report.
         let is_first_alive = || procfs::is_alive(context.pid, context.first_process.start_ticks);
         recall.cooldown_pids.retain(|pid| *pid != context.pid || is_first_alive());
-        let start = |pid| cooldown::start(context.wardens_dir(), pid, &recall.need, recall.trip_cost);
+        let is_for_home_shared = self.home_shared_use.as_ref() == Some(&recall.cause);
+        let start = |pid| {
+            cooldown::start(context.wardens_dir(), pid, (&recall.need, is_for_home_shared), recall.trip_cost)
+        };
         if let Err(error) = recall.cooldown_pids.into_iter().try_for_each(start) {
             tracing::warn!(%error, "cannot record the program's cooldown");
         }

@@ -136,7 +136,8 @@ impl HomeWarden {
         self.finish_homecoming();
         // A guest that has killed the family may do so again.
         if self.guests.kill_by(incarnation).is_some()
-            && let Err(error) = cooldown::start(self.context.wardens_dir(), self.context.pid, &cause, None)
+            && let Err(error) =
+                cooldown::start(self.context.wardens_dir(), self.context.pid, (&cause, false), None)
         {
             tracing::warn!(%error, "cannot record the program's cooldown");
         }

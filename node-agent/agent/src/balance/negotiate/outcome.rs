@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use cluster::membership::node_number;
 use machine::exit::{ExitCode, Failure};
+use machine::reason::ReasonCode;
 use policy::balance::NodeNumber;
 use policy::balance::migration_history::MigrationHistory;
-use protocol::control::{ALREADY_MIGRATING_REASON, MoveReport};
+use protocol::control::MoveReport;
 use transport::ProcessId;
 
 use crate::balance::{Action, Balancer, Context, to_mib};
@@ -97,7 +98,7 @@ impl Balancer {
 /// Returns whether a move failed only because another move includes the process, such as that of a sharer. The other
 /// move logs the outcome, and the process is tried again if it is still here.
 pub(crate) fn is_superseded(failure: &Failure) -> bool {
-    failure.why.iter().any(|reason| reason.contains(ALREADY_MIGRATING_REASON))
+    failure.is_because(ReasonCode::Superseded)
 }
 
 /// Weight of the latest migration in the moving averages of freeze time and throughput.

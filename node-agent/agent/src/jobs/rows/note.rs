@@ -1,7 +1,9 @@
 //! Writes the note of a row: why a job waits, how it has ended, and what its owner should know meanwhile.
 
 use cluster::queue::{Job, Task, TaskId, TaskState};
+use itertools::Itertools;
 use machine::clock::unix_ms;
+use machine::reason::{Reason, ReasonCode};
 use machine::units::format_mib;
 use protocol::peer::TaskUsage;
 
@@ -11,10 +13,9 @@ use crate::jobs::suspension;
 use crate::jobs::waiting::WaitingNotes;
 
 impl JobRowBuilder<'_> {
-    pub(super) fn note(&self, subject: JobOrTask<'_>, usage: &[&TaskUsage], may_read: bool) -> String {
+    pub(super) fn note(&self, subject: JobOrTask<'_>, usage: &[&TaskUsage], may_read: bool) -> Vec<Reason> {
         let JobOrTask { job, task, attempt_end: end, .. } = subject;
         let (peers, home) = (self.context.peers, task.and_then(Task::home));
-        let note = Some(self.status_note(subject, may_read)).filter(|note| !note.is_empty());
         // The reason can contain the owner's file names.
         let obstacle = self.migration_obstacle(job).filter(|_| may_read && end.is_none());
         let other_home =
@@ -22,16 +23,15 @@ impl JobRowBuilder<'_> {
         let other_home = other_home.map(|home| format!("that was at its home, {}", peers.name_of(home)));
         let silence = usage.iter().filter_map(|usage| usage.silent_guest).min();
         let silence = silence.map(|(silence, guest)| silence.describe(&peers.name_of_number(guest)));
-        let notes = silence
-            .into_iter()
-            .chain(note)
-            .chain(suspension_note(subject, may_read))
-            .chain(self.guest_memory_note(subject))
-            .chain(other_home)
-            .chain(stored_script_note(subject))
-            .chain(obstacle)
-            .chain(usage_notes(job, usage));
-        notes.collect::<Vec<_>>().join("; ")
+        let details = [
+            (ReasonCode::Suspended, suspension_note(subject, may_read)),
+            (ReasonCode::Reservation, self.guest_memory_note(subject)),
+            (ReasonCode::Ended, other_home),
+            (ReasonCode::StoredScript, stored_script_note(subject)),
+            (ReasonCode::Immobile, obstacle),
+        ];
+        let status = present([(ReasonCode::SilentGuest, silence)]).chain(self.status_note(subject, may_read));
+        status.chain(present(details)).chain(usage_notes(job, usage)).collect()
     }
 
     /// Describes the reservations that a job or task has at guests.
@@ -61,15 +61,16 @@ impl JobRowBuilder<'_> {
     }
 
     /// Returns the note that explains why a job or task is waiting, or how it ended.
-    fn status_note(&self, subject: JobOrTask<'_>, may_read_command: bool) -> String {
+    fn status_note(&self, subject: JobOrTask<'_>, may_read_command: bool) -> Vec<Reason> {
         let JobOrTask { job, task_index, task, attempt_end: end } = subject;
         if let Some(end) = end {
             if end.is_success() {
-                return String::new();
+                return Vec::new();
             }
             let failures =
                 task_index.is_none().then(|| tasks::describe_failures(job, may_read_command)).flatten();
-            return failures.unwrap_or_else(|| end.describe(may_read_command));
+            return failures
+                .unwrap_or_else(|| vec![ReasonCode::Ended.because(end.describe(may_read_command))]);
         }
         // A local startup error no longer applies once another node has claimed the task.
         let is_here = |id: &TaskId| {
@@ -86,45 +87,62 @@ impl JobRowBuilder<'_> {
             let cancelling = task.filter(|task| task.must_stop()).map(|task| {
                 format!("it is being {}", if task.cancel.is_some() { "cancelled" } else { "requeued" })
             });
-            let notes: Vec<String> = [cancelling, unreachable, obstacle].into_iter().flatten().collect();
-            return notes.join("; ");
+            let notes = [
+                (ReasonCode::Stopping, cancelling),
+                (ReasonCode::Unreachable, unreachable),
+                (ReasonCode::Other, obstacle),
+            ];
+            return present(notes).collect();
         }
         let previous_attempt = task.and_then(|task| task.last_end.as_ref());
-        let previous_attempt = previous_attempt
-            .map(|end| format!("; the last attempt: {}", end.describe(may_read_command)))
-            .unwrap_or_default();
-        obstacle.unwrap_or_else(|| self.waiting_reason(job)) + &previous_attempt
+        let previous_attempt =
+            previous_attempt.map(|end| format!("the last attempt: {}", end.describe(may_read_command)));
+        let is_held_by_restore =
+            obstacle.is_none() && job.waiting_count() > 0 && job.held && job.is_held_by_restore();
+        let warning = is_held_by_restore.then(|| "may have run since the restored backup".to_owned());
+        let first = obstacle.map(|text| ReasonCode::Other.because(text)).or_else(|| self.waiting_reason(job));
+        let others = [(ReasonCode::RestoredBackup, warning), (ReasonCode::Ended, previous_attempt)];
+        first.into_iter().chain(present(others)).collect()
     }
 
-    fn waiting_reason(&self, job: &Job) -> String {
+    fn waiting_reason(&self, job: &Job) -> Option<Reason> {
         if job.waiting_count() == 0 {
-            return String::new();
+            return None;
         }
-        if job.held {
-            let hold = if job.is_held_by_root() { "held by root" } else { "held" };
-            let warning =
-                if job.is_held_by_restore() { "; may have run since the restored backup" } else { "" };
-            return format!("{hold}{warning}");
-        }
+        let explain = || WaitingNotes::new(&self.jobs.snapshot(self.context, &self.cluster_state));
+        Some(if job.held && job.is_held_by_root() {
+            ReasonCode::HeldByRoot.because("held by root")
+        } else if job.held {
+            ReasonCode::Held.because("held")
+        } else if let Some(text) = self.dependency(job) {
+            ReasonCode::Dependency.because(text)
+        } else {
+            ReasonCode::Queued
+                .because(self.waiting_notes.get_or_init(explain).note(&self.cluster_state.queue, job))
+        })
+    }
+
+    fn dependency(&self, job: &Job) -> Option<String> {
         let singletons =
             || self.waiting_singletons.get_or_init(|| self.cluster_state.queue.waiting_singletons());
         if let Some(first) = job.spec.options.is_singleton.then(|| singletons().get(&job.id)).flatten() {
-            return format!("waits for job {first}, which has the same name");
+            return Some(format!("waits for job {first}, which has the same name"));
         }
         if let Some(wait_ms) = job.spec.options.begin_unix_ms.and_then(|begin| begin.checked_sub(unix_ms())) {
-            return format!("may begin in {} s", wait_ms.div_ceil(1000));
+            return Some(format!("may begin in {} s", wait_ms.div_ceil(1000)));
         }
         if !job.waits_for.is_empty() {
-            let jobs: Vec<String> =
-                job.waits_for.iter().take(JOBS_PER_WAIT_NOTE_MAX).map(ToString::to_string).collect();
-            return format!("waits for job {}", jobs.join(", "));
+            return Some(format!(
+                "waits for job {}",
+                job.waits_for.iter().take(JOBS_PER_WAIT_NOTE_MAX).join(", ")
+            ));
         }
-        if job.startable_task_count() == 0 {
-            return format!("limited to {} at a time", job.running_count());
-        }
-        let explain = || WaitingNotes::new(&self.jobs.snapshot(self.context, &self.cluster_state));
-        self.waiting_notes.get_or_init(explain).note(&self.cluster_state.queue, job)
+        (job.startable_task_count() == 0).then(|| format!("limited to {} at a time", job.running_count()))
     }
+}
+
+fn present<const N: usize>(notes: [(ReasonCode, Option<String>); N]) -> impl Iterator<Item = Reason> {
+    notes.into_iter().filter_map(|(code, text)| Some(code.because(text?)))
 }
 
 fn suspension_note(JobOrTask { job, task_index, task, .. }: JobOrTask<'_>, may_read: bool) -> Option<String> {
@@ -147,7 +165,7 @@ fn stored_script_note(JobOrTask { job, task_index, task, .. }: JobOrTask<'_>) ->
     }
 }
 
-fn usage_notes(job: &Job, usage: &[&TaskUsage]) -> impl Iterator<Item = String> {
+fn usage_notes(job: &Job, usage: &[&TaskUsage]) -> impl Iterator<Item = Reason> {
     let reserved_bytes = job.spec.memory_bytes;
     let peak_bytes = usage.iter().filter(|usage| !usage.is_over).filter_map(|usage| usage.memory_bytes).max();
     let exceeded = peak_bytes.filter(|bytes| reserved_bytes > 0 && *bytes > reserved_bytes).map(|bytes| {
@@ -158,7 +176,7 @@ fn usage_notes(job: &Job, usage: &[&TaskUsage]) -> impl Iterator<Item = String> 
         usage.iter().filter(|usage| usage.is_over).map(|usage| u64::from(usage.processes)).sum();
     let leftovers = (leftovers > 0)
         .then(|| format!("{leftovers} process{} left running", if leftovers == 1 { "" } else { "es" }));
-    exceeded.into_iter().chain(leftovers)
+    present([(ReasonCode::Reservation, exceeded), (ReasonCode::Leftovers, leftovers)])
 }
 
 /// Maximum number of other jobs named in the note that explains why a job is waiting.

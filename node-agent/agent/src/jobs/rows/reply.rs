@@ -27,7 +27,12 @@ fn row_bytes_max(row: &JobRow) -> usize {
     let texts =
         required.into_iter().chain(optional.into_iter().flatten()).chain(&row.nodes).chain(recorded_nodes);
     let report_bytes = row.usage.as_ref().and_then(|usage| usage.report).map_or(0, |_| REPORT_BYTES_MAX);
-    ROW_OVERHEAD_BYTES + report_bytes + texts.map(|text| text.len() + TEXT_OVERHEAD_BYTES).sum::<usize>()
+    let reason_bytes: usize =
+        row.reasons.iter().map(|reason| reason.text_bytes() + 2 * TEXT_OVERHEAD_BYTES).sum();
+    ROW_OVERHEAD_BYTES
+        + report_bytes
+        + reason_bytes
+        + texts.map(|text| text.len() + TEXT_OVERHEAD_BYTES).sum::<usize>()
 }
 
 /// Maximum size of the rows of a reply. The rest of the message is left for what encloses them.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use cluster::queue::{AttemptEnd, Job, Queue, Task, TaskArray};
 use itertools::{Either, Itertools};
+use machine::reason::{Reason, ReasonCode};
 
 use super::{JobOrTask, state_label};
 
@@ -76,19 +77,22 @@ pub(super) fn select_tasks(
 }
 
 /// Counts the failed and the cancelled tasks of an array, and names the first failure. Returns `None` if none has failed.
-pub(super) fn describe_failures(job: &Job, may_read_command: bool) -> Option<String> {
+pub(super) fn describe_failures(job: &Job, may_read_command: bool) -> Option<Vec<Reason>> {
     let results = job.stored_tasks().filter_map(|(index, task)| Some((index, task.state.result()?)));
     let mut failures =
         results.filter(|(_, end)| !end.is_success() && !matches!(end, AttemptEnd::Cancelled { .. }));
     let (index, end) = failures.next()?;
     let failed = 1 + failures.count();
-    let cancelled = match (job.failed_count() as usize).saturating_sub(failed) {
-        0 => String::new(),
-        count => format!(", {count} cancelled"),
+    let (code, cancelled) = match (job.failed_count() as usize).saturating_sub(failed) {
+        0 => (ReasonCode::FailedTasks, String::new()),
+        count => (ReasonCode::Ended, format!(", {count} cancelled")),
     };
     let tasks = if failed == 1 { "task" } else { "tasks" };
     let end = end.describe(may_read_command);
-    Some(format!("{failed} {tasks} failed{cancelled}; {}: {end}", job.task_label(index)))
+    Some(vec![
+        code.because(format!("{failed} {tasks} failed{cancelled}")),
+        ReasonCode::Ended.because(format!("{}: {end}", job.task_label(index))),
+    ])
 }
 
 /// Iterates in ascending order over the indices of a job's running tasks and, if requested, its waiting ones.
@@ -156,7 +160,7 @@ mod tests {
         }
         // Task 6 is still being cancelled.
         let expected = "2 tasks failed, 6 cancelled; 1_2: its guest failed";
-        assert_eq!(describe_failures(queue.job(1).unwrap(), false).as_deref(), Some(expected));
+        assert_eq!(describe_failures(queue.job(1).unwrap(), false).unwrap().iter().join("; "), expected);
     }
 
     fn check_all_filters(queue: &Queue) {

@@ -61,6 +61,12 @@ pub(super) fn values(
         (Form::Indices, DeValue::Array(items)) => {
             items.iter().map(|item| as_amount(text, item)).collect::<Result<Vec<_>, _>>()?.join(",")
         }
+        (Form::Amount, DeValue::String(word))
+            if word.starts_with('0')
+                && let Some(number) = DeValue::parse(word).ok().and_then(|bare| as_number(&bare)) =>
+        {
+            number.to_string()
+        }
         (Form::Amount, _) => as_amount(text, value)?,
         (Form::Path, DeValue::String(_)) => {
             tilde::expand(&as_written(text, value)?).map_err(|error| invalid(text, value, error))?
@@ -83,8 +89,11 @@ fn as_written(text: &str, value: &Value<'_>) -> Result<String, JobFileError> {
 
 /// Like [`as_written`], but returns an integer such as `5_400` in plain decimal digits.
 fn as_amount(text: &str, value: &Value<'_>) -> Result<String, JobFileError> {
-    let number = value.get_ref().as_integer().and_then(|n| u64::from_str_radix(n.as_str(), n.radix()).ok());
-    number.map_or_else(|| as_written(text, value), |number| Ok(number.to_string()))
+    as_number(value).map_or_else(|| as_written(text, value), |number| Ok(number.to_string()))
+}
+
+fn as_number(value: &Value<'_>) -> Option<u64> {
+    value.get_ref().as_integer().and_then(|number| u64::from_str_radix(number.as_str(), number.radix()).ok())
 }
 
 fn invalid<T>(text: &str, place: &Spanned<T>, message: impl ToString) -> JobFileError {
@@ -122,6 +131,7 @@ mod tests {
         );
         assert_eq!(parse_keys("no_file_cache = true").variables, [b"HOMING_FILE_CACHE=off"]);
         assert!(file.variables.is_empty());
+        assert_eq!(parse_keys("cpus = '0x10'").cpus, Some(16));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use machine::exit::JOB_LOST_STATUS;
+use machine::reason::released::{NOT_STARTED, without_start_error};
 use machine::units::format_mib;
 use serde::{Deserialize, Serialize};
 
@@ -80,16 +81,11 @@ impl AttemptEnd {
     /// `may_read_command` is set.
     #[must_use]
     pub fn describe(&self, may_read_command: bool) -> String {
-        if *self == AttemptEnd::TimeLimit {
-            return "it exceeded its time limit".to_owned();
-        }
-        let text = self.to_string();
-        // The reason why a job was cancelled quotes the result of its dependency in parentheses.
-        match text.split_once("could not be started: ").filter(|_| !may_read_command) {
-            Some((before, _)) => {
-                format!("{before}could not be started{}", ")".repeat(before.matches('(').count()))
-            }
-            None => text,
+        match self {
+            AttemptEnd::TimeLimit => "it exceeded its time limit".to_owned(),
+            _ if may_read_command || self.is_out_of_memory() => self.to_string(),
+            AttemptEnd::NotStarted { .. } => NOT_STARTED.to_owned(),
+            _ => without_start_error(&self.to_string()),
         }
     }
 
@@ -139,7 +135,7 @@ impl fmt::Display for AttemptEnd {
             AttemptEnd::Signal(signal) => write!(f, "ended by signal {signal}"),
             AttemptEnd::TimeLimit => f.write_str("its time limit was over"),
             AttemptEnd::NotStarted { code: OOM_EXIT_CODE, reason } => f.write_str(reason),
-            AttemptEnd::NotStarted { reason, .. } => write!(f, "could not be started: {reason}"),
+            AttemptEnd::NotStarted { reason, .. } => write!(f, "{NOT_STARTED}: {reason}"),
             AttemptEnd::Cancelled { reason } | AttemptEnd::Lost { reason } => f.write_str(reason),
         }
     }

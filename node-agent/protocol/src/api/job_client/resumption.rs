@@ -99,8 +99,7 @@ impl JobClient {
                     "the job is held; remove the cause and resume it again, or first give up its progress: homing \
                      requeue {job}"
                 );
-                return Err(Failure { code: ExitCode::Refused, what, why: now.failures, next: None }
-                    .with_advice(advice));
+                return Err(Failure::with_texts(ExitCode::Refused, what, now.failures).with_advice(advice));
             }
             if now.lost > before.lost {
                 let failure = Failure::new(ExitCode::Failed, what, "a task has been lost meanwhile");
