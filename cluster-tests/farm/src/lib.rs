@@ -16,6 +16,7 @@
 #![forbid(unsafe_code)]
 
 pub mod baseline;
+pub mod counters;
 pub mod gossip;
 pub mod ideal;
 pub mod machine;
@@ -25,7 +26,6 @@ pub mod outcome;
 pub mod place;
 pub mod plot;
 pub mod policy;
-pub mod replay;
 pub mod run;
 pub mod workload;
 pub mod world;

@@ -1,16 +1,17 @@
 //! Migration decisions of each simulated policy.
 
+use policy::balance::distance::RttEstimates;
+use policy::balance::facts::{AtHome, Facts, Resident, Restraint, Surroundings};
 use policy::balance::memory_relief::{self, MemoryPressure};
-use policy::balance::migration::{self, Process, Proposal, RankingContext};
-use policy::balance::reservations::Refusal;
-use policy::balance::{Cause, NodeLoad, UniformRtt};
+use policy::balance::migration::{self, Proposal};
+use policy::balance::{Cause, NodeLoad, Verdict, decide, payback};
 
 use super::baseline::{self, CostModel};
 use super::machine::Stage;
 use super::moves::FROZEN_FRACTION;
 use super::place::{actual_load, claim, load_window, record_reply};
 use super::policy::Policy;
-use super::world::World;
+use super::world::{RTT_S, World, node_number};
 
 /// Runs one load-balancing pass over the processes of `node`.
 pub(super) fn balance(world: &mut World<'_>, node: usize) {
@@ -29,38 +30,17 @@ pub(super) fn balance(world: &mut World<'_>, node: usize) {
 }
 
 fn migrate_by_benefit(world: &mut World<'_>, node: usize) {
-    let (now, tunables, distance) = (world.now(), world.tunables, world.distance);
-    let here = actual_load(world, node);
-    let window = load_window(world, node);
-    let machine = &world.machines[node];
-    let gossiped = machine.gossip.iter().flat_map(|gossip| gossip.table().freshest(now, RATE_LIMIT_SAMPLE));
-    let benefit_min_s =
-        machine.rate_limiter.benefit_min_s(now, gossiped.map(|entry| entry.moves_30s), &tunables);
-    let (mut proposals, evictions) = {
-        let processes: Vec<Process<'_>> =
-            world.machines[node].jobs.iter().map(|job| process(world, *job)).collect();
-        let tied_loads: Vec<NodeLoad> = migration::home_and_peer_nodes(&processes)
-            .into_iter()
-            .filter(|tied| tied.0 as usize != node)
-            .map(|tied| actual_load(world, tied.0 as usize))
-            .collect();
-        let surroundings = RankingContext {
-            target_loads: &window,
-            home_and_peer_loads: &tied_loads,
-            distance: &distance,
-            now,
-            benefit_min_s,
-            tunables: &tunables,
-        };
-        let needs_eviction = memory_relief::is_low_on_memory(&here, MemoryPressure::default(), &tunables);
-        let evictions =
-            if needs_eviction { memory_relief::rank(&here, &processes, &surroundings) } else { Vec::new() };
-        (migration::rank(&here, &processes, &surroundings), evictions)
+    let tunables = world.tunables;
+    let jobs = world.machines[node].jobs.clone();
+    let residents: Vec<Resident> = jobs.iter().map(|job| resident(world, *job)).collect();
+    let here = surroundings(world, node, &residents);
+    let verdict = |(job, resident): (&usize, _)| {
+        decide(Facts::Here(resident, &here), restraints(world, *job), &tunables)
     };
-    proposals.splice(0..0, evictions);
+    let verdicts: Vec<Verdict> = jobs.iter().zip(&residents).map(verdict).collect();
     let mut refused = 0;
-    for proposal in proposals {
-        let Ok(job) = usize::try_from(proposal.process) else { continue };
+    for proposal in here.proposals(&residents, &verdicts, &tunables) {
+        let Ok(job) = usize::try_from(proposal.process).map(|index| jobs[index]) else { continue };
         if world.jobs[job].stage != Stage::Running {
             // The job has just started migrating to a better-ranked target.
             continue;
@@ -70,71 +50,88 @@ fn migrate_by_benefit(world: &mut World<'_>, node: usize) {
         {
             return;
         }
-        if !propose_move(world, node, job, &here, &proposal, &distance, benefit_min_s) {
+        if !propose_move(world, job, &here, &proposal) {
             refused += 1;
         }
     }
 }
 
 /// Asks the proposed target to accept the job; returns true if the migration starts.
-fn propose_move(
-    world: &mut World<'_>,
-    node: usize,
-    job: usize,
-    here: &NodeLoad,
-    proposal: &Proposal,
-    distance: &UniformRtt,
-    benefit_min_s: f64,
-) -> bool {
-    let to = proposal.target.node.0 as usize;
-    let mem_mib = world.workload.jobs[job].mem_mib;
-    let claim = claim(world, node, job, mem_mib);
-    let tunables = world.tunables;
-    let mut reservations = std::mem::take(&mut world.machines[to].reservations);
+fn propose_move(world: &mut World<'_>, job: usize, here: &Surroundings, proposal: &Proposal) -> bool {
+    let (from, to) = (world.jobs[job].node, proposal.target.node.0 as usize);
+    let (resident, tunables) = (resident(world, job), world.tunables);
+    let claim = claim(world, from, job, resident.mem_mib);
     let measured = world.machines[to].measured_load();
-    let reply: Result<(), Refusal> = match proposal.cause {
-        Cause::Memory => memory_relief::admit_process(&mut reservations, &claim, &measured, &tunables),
-        _ => {
-            let process = process(world, job);
-            migration::admit_process(
-                &mut reservations,
-                &claim,
-                &measured,
-                &process,
-                here,
-                distance,
-                benefit_min_s,
-                &tunables,
-            )
-            .map(|_| ())
-        }
+    let reservations = &mut world.machines[to].reservations;
+    let reply = match proposal.cause {
+        Cause::Memory => memory_relief::admit_process(reservations, &claim, &measured, &tunables),
+        // Simulated jobs are too large to repay a migration while they are new.
+        _ => migration::admit_process(
+            reservations,
+            &claim,
+            &measured,
+            &resident.as_process(proposal.process, here),
+            &here.load,
+            &here.distance,
+            tunables.required_benefit_s(here.migrations_per_s),
+            &tunables,
+        )
+        .map(|_| ()),
     };
-    world.machines[to].reservations = reservations;
-    let accepted = record_reply(world, node, to, &claim, reply);
+    let accepted = record_reply(world, from, to, &claim, reply);
     if accepted {
         world.start_move(job, to, proposal.cause);
     }
     accepted
 }
 
-fn process<'w>(world: &'w World<'_>, job: usize) -> Process<'w> {
+fn surroundings(world: &World<'_>, node: usize, residents: &[Resident]) -> Surroundings {
+    let (now, machine) = (world.now(), &world.machines[node]);
+    let gossiped = machine.gossip.iter().flat_map(|gossip| gossip.table().freshest(now, RATE_LIMIT_SAMPLE));
+    let tied = migration::home_and_peer_nodes(residents.iter().map(Resident::affinity));
+    let tied = tied.into_iter().map(|tied| tied.0 as usize).filter(|tied| *tied != node);
+    Surroundings {
+        now,
+        load: actual_load(world, node),
+        pressure: MemoryPressure::default(),
+        targets: load_window(world, node),
+        homes_and_peers: tied.map(|tied| actual_load(world, tied)).collect(),
+        distance: RttEstimates::new(node_number(node), RTT_S),
+        migrations_per_s: machine.rate_limiter.rate_per_s(
+            now,
+            gossiped.map(|entry| entry.moves_30s),
+            &world.tunables,
+        ),
+        seed: world.scenario.seed,
+    }
+}
+
+fn resident(world: &World<'_>, job: usize) -> Resident {
     let (spec, state) = (&world.workload.jobs[job], &world.jobs[job]);
-    let peer_moves = spec.peer.is_some_and(|(peer, _)| {
+    let cpu_demanded_s = world.now_s - state.moved_s.unwrap_or(spec.arrival_s);
+    let at_home = AtHome { cpu_used_s: state.age_s, cpu_demanded_s, ..AtHome::default() };
+    Resident {
+        home: node_number(spec.home),
+        demand: 1.0,
+        age_s: payback::age_s(state.age_s, cpu_demanded_s, &world.tunables),
+        mem_mib: spec.mem_mib,
+        dirty_mib_s: FROZEN_FRACTION * world.tunables.bandwidth_mib_s,
+        calls_per_cpu_s: spec.calls_per_cpu_s,
+        peers: state.peers.clone(),
+        history: state.journey.clone(),
+        at_home: (state.node == spec.home).then_some(at_home),
+        ..Resident::default()
+    }
+}
+
+/// Two jobs that communicate would exchange their places if they migrated at the same time.
+fn restraints(world: &World<'_>, job: usize) -> &'static [Restraint] {
+    let peer_moves = world.workload.jobs[job].peer.is_some_and(|(peer, _)| {
         let peer = &world.jobs[peer];
         let moved = peer.moved_s.is_some_and(|moved_s| world.now_s - moved_s < PEER_COOLDOWN_S);
         moved || matches!(peer.stage, Stage::Copying(_) | Stage::Frozen(_))
     });
-    Process {
-        id: job as u64,
-        demand: 1.0,
-        cpu_age_s: state.age_s,
-        mem_mib: spec.mem_mib,
-        dirty_mib_s: FROZEN_FRACTION * world.tunables.bandwidth_mib_s,
-        affinity: world.ties(job),
-        history: &state.journey,
-        movable: state.stage == Stage::Running && !peer_moves,
-        has_node_to_itself: false,
-    }
+    if world.jobs[job].stage != Stage::Running || peer_moves { &[Restraint::Migrating] } else { &[] }
 }
 
 /// Enhanced MOSIX: makes the migration that lowers the total cost the most.

@@ -4,8 +4,8 @@
 use farm::{Options, Policy, Scenario, Summary, gossip, run};
 use test_tier::{is_endurance, is_full};
 
-#[path = "farm/recorded.rs"]
-mod recorded;
+#[path = "farm/recorded_counters.rs"]
+mod recorded_counters;
 
 /// Returns the reference workload of 256 nodes, cut to its first `short_s` seconds unless this is a full run.
 fn reference(short_s: f64) -> Scenario {

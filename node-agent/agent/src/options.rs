@@ -67,3 +67,9 @@ pub struct BalancingOptions {
     /// UIDs of the machine's owners. While one of them is using it, guest processes are evicted.
     pub owner_uids: Vec<u32>,
 }
+
+impl Default for BalancingOptions {
+    fn default() -> Self {
+        Self { enabled: true, cores: None, cpu_speed: None, shares_machine: false, owner_uids: Vec::new() }
+    }
+}

@@ -7,6 +7,7 @@ use machine::exit::{ExitCode, Failure, error_chain};
 use machine::procfs::{self, Process};
 use machine::reason::{Reason, ReasonCode};
 use migration::leave::sharers::{self, HOME_SHARED_PAGES_MAX};
+use policy::balance::StayReason;
 use protocol::api::{
     Gain, NodeEligibility, Reachability, RefusalReason, Response, SharedMemoryReport, SharedMemoryState,
     WhyReport,
@@ -60,7 +61,7 @@ impl PlacementQuery {
         peers: &Peers,
         process: &Process,
         wanted: Option<NodeId>,
-        Explanation { gains, shared_memory, stays_home }: Explanation,
+        Explanation { gains, shared_memory, stay_reason, last_failure }: Explanation,
         without_memory: Vec<(String, WaitReason)>,
     ) -> PlacementQuery {
         let (supervisor, pid) = (&programs.supervisor, process.pid);
@@ -87,6 +88,7 @@ impl PlacementQuery {
         );
         obstacles.extend(supervisor.self_test.get().outgoing.filter(|_| at == home));
         let family = programs.families.by_home_pid(pid);
+        let failure = last_failure.map(|failure| format!("its last migration failed: {failure}"));
         let mut report = WhyReport {
             pid,
             command: process.comm.clone(),
@@ -98,7 +100,7 @@ impl PlacementQuery {
             refused_calls: family.map(|family| family.status.refused_calls.clone()).unwrap_or_default(),
             memory_bytes: None,
             shared_memory,
-            stays_home,
+            stays_home: stay_reason.and_then(describe_stay).or(failure),
             forwarded_calls: family.map_or(0, |family| family.status.calls),
             cached_calls: family.map_or(0, |family| family.status.cached_calls),
             file_cache_off: family
@@ -293,6 +295,22 @@ fn inspection_failure(report: &WhyReport, reason: &str) -> Response {
     }
     let why = format!("its home warden is not available: {reason}");
     Response::Failed(Failure::new(ExitCode::Failed, what, why).with_advice("homing doctor"))
+}
+
+/// Describes the reasons that lie in the program's behaviour. Other parts of the report show the rest.
+fn describe_stay(reason: StayReason) -> Option<String> {
+    Some(match reason {
+        StayReason::Probation(probation) => {
+            let (cost, wait_s) = (probation.cost, probation.wait_cpu_s.ceil());
+            format!("away from home this program {cost}; it may try again after {wait_s} CPU seconds")
+        }
+        StayReason::Coordinator => "it starts or serves other processes, which migrate instead".into(),
+        StayReason::Loading => "it is still loading its libraries".into(),
+        StayReason::TooWide => {
+            "its threads or sharers cannot be split, so only a larger or faster node would help; fix: use processes that share little memory".into()
+        }
+        _ => return None,
+    })
 }
 
 fn describe_recovery(status: &RecoveryStatus) -> String {

@@ -122,24 +122,17 @@ impl FamilyUsage {
         Program { demand: self.demand, mem_mib: self.mem_mib, affinity: self.affinity() }
     }
 
-    /// Converts the usage to the input of the policy that migrates running processes. `number` is the caller's ID for
-    /// the process.
+    /// Converts the usage to the input of the policy that migrates running processes.
     #[must_use]
-    pub fn as_migration_input<'a>(
-        &'a self,
-        number: u64,
-        history: &'a MigrationHistory,
-        movable: bool,
-    ) -> Process<'a> {
+    pub fn as_migration_input<'a>(&'a self, history: &'a MigrationHistory) -> Process<'a> {
         Process {
-            id: number,
+            id: 0,
             demand: self.demand,
             cpu_age_s: self.age_s,
             mem_mib: self.mem_mib,
             dirty_mib_s: self.dirty_mib_s,
             affinity: self.affinity(),
             history,
-            movable,
             has_node_to_itself: false,
         }
     }

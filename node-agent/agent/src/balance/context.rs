@@ -4,13 +4,14 @@ use std::time::{Duration, Instant};
 
 use cluster::State as ClusterState;
 use policy::balance::NodeNumber;
-use protocol::peer::{Member, NodeLoadSample};
+use protocol::peer::{BodySample, Member, NodeLoadSample};
 use transport::{NodeId, ProcessId};
 
 use crate::jobs::Jobs;
 use crate::moves::{ActiveMoves, limits};
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
+use crate::programs::families::Family;
 
 /// References to the current state of the agent's other components.
 #[derive(Debug)]
@@ -60,6 +61,15 @@ impl Context<'_> {
     /// Returns whether the body of a process of this home is on another node.
     pub(super) fn is_away(&self, process: &ProcessId) -> bool {
         self.location(process) != self.me.name
+    }
+
+    /// Iterates over the bodies of a family of this home, as its guest has last reported them.
+    pub(super) fn bodies(&self, family: &Family) -> impl Iterator<Item = &BodySample> {
+        self.peers.bodies_at(&family.status.at).iter().filter(|body| body.family == family.status.process)
+    }
+
+    pub(super) fn size_mib(&self, family: &Family) -> f64 {
+        self.bodies(family).map(|body| super::to_mib(body.rss_bytes)).sum()
     }
 
     fn location(&self, process: &ProcessId) -> &str {

@@ -7,22 +7,26 @@ use std::time::Duration;
 
 /// The times of the balancer's checks for migrations, relative to the start of the agent.
 #[derive(Debug, Default)]
-pub(super) struct PollSchedule {
+pub(crate) struct PollSchedule {
     next_at: Duration,
     frequent_until: Duration,
     /// The CPU time that the last check took. It grows with the number of threads, which users choose.
-    pub(super) last_cost: Duration,
+    last_cost: Duration,
 }
 
 impl PollSchedule {
-    pub(super) fn next_at(&self) -> Duration {
+    pub(crate) fn next_at(&self) -> Duration {
         self.next_at
     }
 
     /// Makes the checks more frequent for a while.
-    pub(super) fn expect_new_workers(&mut self, now: Duration) {
+    pub(crate) fn expect_new_workers(&mut self, now: Duration) {
         self.frequent_until = now + FREQUENT_DURATION;
         self.next_at = self.next_at.min(now + self.frequent_interval());
+    }
+
+    pub(crate) fn record_cost(&mut self, cost: Duration) {
+        self.last_cost = cost;
     }
 
     /// Schedules the next check. `jitter` is a factor near 1.

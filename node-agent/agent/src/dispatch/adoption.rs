@@ -83,7 +83,7 @@ impl Agent {
     /// Applies the rules of any automatic migration. The process must be managed, so that its job's limits apply to it.
     fn adoption_refusal(&mut self, run: RunMark, adoption: &Adoption) -> Option<AdoptionOutcome> {
         let (pid, start_ticks) = (adoption.process.pid, adoption.process.start_ticks);
-        if !self.with_balancer(|balancer, context| balancer.may_adopt(context, &adoption.family)) {
+        if !self.with_balancer(|balancer, context| balancer.survey(context).may_adopt(&adoption.family)) {
             return Some(AdoptionOutcome::FamilyClosed);
         }
         if self.programs.managed.get(pid).is_none() {

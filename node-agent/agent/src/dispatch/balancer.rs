@@ -4,7 +4,7 @@ use cluster::membership::node_number;
 use machine::clock::thread_cpu_time;
 use machine::exit::{ExitCode, Failure};
 use machine::procfs;
-use policy::balance::NodeNumber;
+use policy::balance::{NodeNumber, ReturnReason};
 use protocol::api::{MoveRequest, Target};
 use protocol::control::MoveReport;
 use protocol::peer::{PeerRequest, PeerResponse};
@@ -40,13 +40,13 @@ impl Agent {
 
     /// Does the balancer's periodic work, after a scan for new processes if it checks for migrations.
     pub(super) fn tick_balancer(&mut self) {
-        if !self.balancer.is_poll_due(self.started_at.elapsed()) {
+        if self.started_at.elapsed() < self.balancer.polls().next_at() {
             return self.with_balancer(Balancer::tick);
         }
         let before = thread_cpu_time();
         self.programs.scan_and_inspect();
         self.with_balancer(Balancer::tick);
-        self.balancer.record_poll_cost(thread_cpu_time().saturating_sub(before));
+        self.balancer.polls().record_cost(thread_cpu_time().saturating_sub(before));
     }
 
     fn execute_balancer_action(&mut self, action: Action) {
@@ -82,6 +82,17 @@ impl Agent {
                 self.balancer.finish_negotiation(*negotiation, to, self.started_at.elapsed());
             }
             Action::Recall { process, reason } => {
+                let reason = match reason {
+                    ReturnReason::Costly(cost) => format!("its calls overload its home; it {cost}"),
+                    ReturnReason::Crowded { busy_count, guest } => {
+                        let (demand, cores, at) =
+                            (guest.demand(), guest.cores(), self.peers.name_of_number(guest.node));
+                        format!(
+                            "its processes can spread only from home; {busy_count} of them are busy at {at}, whose load is \
+                             {demand:.1} on {cores:.1} cores"
+                        )
+                    }
+                };
                 self.start_automatic_move(process, node_number(self.node.me.id), reason);
             }
             Action::Adoption(run, action) => self.execute_adoption_action(run, action),
@@ -108,7 +119,7 @@ impl Agent {
         let target = Target::Node(self.peers.name_of_number(to));
         let Some(pid) = self.programs.representative_pid(&process) else { return false };
         let request = MoveRequest { pid, to: target, dry_run: false, wait: false };
-        let sharing = self.with_balancer(|balancer, context| balancer.sharing_of(context, &process));
+        let sharing = self.with_balancer(|balancer, context| balancer.survey(context).sharing_of(&process));
         match self.check_move(Caller { uid: 0, pid: None, via: None }, &request, sharing) {
             Ok(Some((program, order))) => {
                 if to == node_number(self.node.me.id) {

@@ -99,7 +99,7 @@ impl Agent {
         }
         processes.iter().try_for_each(|process| self.check_may_be_saved(process))?;
         if self.programs.hold(&helper, &processes) {
-            let may_send = self.balancer.can_rebalance_from_home(&self.jobs);
+            let may_send = self.balancer.gate().can_rebalance(&self.jobs);
             self.programs.send_may_migrate_apart_to_all(may_send);
         }
         let (home, mut response) = (self.node.me.name.clone(), Response::Ack);

@@ -71,7 +71,7 @@ impl Agent {
                 let target = node.map(|name| self.peers.id_of(&name)).transpose()?;
                 let first = self.programs.first_process_of(&process);
                 let explanation =
-                    self.with_balancer(|balancer, context| balancer.explain(context, pid, &first));
+                    self.with_balancer(|balancer, context| balancer.survey(context).explain(pid, &first));
                 let without_memory = self
                     .with_away_tasks(|away, jobs, context| away.nodes_without_memory(jobs, context, &first));
                 let query = why::PlacementQuery::new(
@@ -90,7 +90,7 @@ impl Agent {
             Request::Register { alone, fail_fast, stderr } => {
                 let fails_fast = fail_fast.unwrap_or(self.programs.supervisor.runs_fail_fast);
                 let on_loss = LossPolicy { fails_fast, stderr };
-                let on_found = || self.balancer.expect_new_workers(self.started_at.elapsed());
+                let on_found = || self.balancer.polls().expect_new_workers(self.started_at.elapsed());
                 self.programs.register_run(caller, alone, on_loss, on_found, &self.peers)?
             }
             Request::StartCheckpointHelper { token, restores } => {
@@ -103,11 +103,11 @@ impl Agent {
             Request::Restores => Response::Restores(self.programs.restores.visible_to(caller.uid)),
             Request::RegisterRestored { pids, stderr, origin } => {
                 let on_loss = LossPolicy { fails_fast: self.programs.supervisor.runs_fail_fast, stderr };
-                self.balancer.expect_new_workers(self.started_at.elapsed());
+                self.balancer.polls().expect_new_workers(self.started_at.elapsed());
                 self.programs.register_restored(caller, &pids, origin, on_loss, &self.peers)?
             }
             Request::UsableCores => Response::UsableCores(
-                self.with_balancer(|balancer, context| balancer.usable_cores(context, caller)),
+                self.with_balancer(|balancer, context| balancer.survey(context).usable_cores(caller)),
             ),
             Request::RunReport { reaped_cpu_ms } => {
                 return self.start_run_report(caller, reaped_cpu_ms, reply);
@@ -186,11 +186,12 @@ impl Agent {
                 Response::Ack
             }
             Request::BestNodes { memory_bytes } => Response::BestNodes {
-                nodes: self.with_balancer(|balancer, context| balancer.best_nodes(context, memory_bytes)),
+                nodes: self
+                    .with_balancer(|balancer, context| balancer.survey(context).best_nodes(memory_bytes)),
             },
             Request::Pin { pid, pinned } => {
                 let process = self.programs.find_process(pid, caller, &self.peers)?;
-                let may_send = self.balancer.can_rebalance_from_home(&self.jobs);
+                let may_send = self.balancer.gate().can_rebalance(&self.jobs);
                 self.programs.handle_pin_request(&process, pinned, may_send)?
             }
             Request::CaStatus => self.credentials.ca_report(&self.consensus.state()),

@@ -256,7 +256,7 @@ impl Agent {
             self.log.record_notices([(EventLevel::Warning, text)]);
         }
         if self.programs.holds.remove_ended() {
-            self.programs.send_may_migrate_apart_to_all(self.balancer.can_rebalance_from_home(&self.jobs));
+            self.programs.send_may_migrate_apart_to_all(self.balancer.gate().can_rebalance(&self.jobs));
         }
         self.peers.sync_swim_members();
         self.check_own_address();
@@ -276,17 +276,17 @@ impl Agent {
             confined::remove_stale(&self.programs.supervisor.sockets_dir);
         }
         self.poll_wardens();
-        let may_send = self.balancer.can_rebalance_from_home(&self.jobs);
+        let may_send = self.balancer.gate().can_rebalance(&self.jobs);
         self.programs.send_may_migrate_apart_to_all(may_send);
         if let Some(ports) = &mut self.ports {
             ports.update(&self.node, &self.peers, &mut self.log);
         }
-        let closed = self.balancer.closed_reason(&self.jobs);
+        let closed = self.balancer.gate().closed_reason(&self.jobs);
         let (disk_fails, events) = (self.is_disk_failing(), self.log.own_events());
         let mut report =
             self.reporter.build_report(&mut self.programs, &self.moves, closed, disk_fails, events);
         self.balancer.apply_capacity_limits(&mut report.sample);
-        report.sample.is_balancing_off = !self.balancer.is_enabled();
+        report.sample.is_balancing_off = !self.balancer.gate().is_enabled();
         report.sample.abilities = self.programs.abilities(self.jobs.is_shutting_down());
         report::estimate_call_waits(&mut report.processes, &self.peers);
         self.reporter.load_history.push(report.sample.cpu_percent);
@@ -299,7 +299,7 @@ impl Agent {
             self.programs.discount_forks_during_departure(&[leaving.pid], leaving.anon_bytes);
         }
         self.sample_runs();
-        let kills = self.jobs.update_usage(self.balancer.is_enabled(), &self.programs, &self.peers);
+        let kills = self.jobs.update_usage(self.balancer.gate().is_enabled(), &self.programs, &self.peers);
         self.log_events(kills);
         let usage = self.programs.usage_report(&self.jobs.usage, &self.peers);
         self.reporter.send_reports(usage, &self.programs, &mut self.peers);

@@ -105,7 +105,7 @@ impl Agent {
         if matches!(event, mover::Event::HomeWardenConnected)
             && let Some(first) = self.moves.on_warden_connected(move_id, &self.programs, &self.events)
         {
-            let may_send = self.balancer.can_rebalance_from_home(&self.jobs);
+            let may_send = self.balancer.gate().can_rebalance(&self.jobs);
             self.programs.send_may_migrate_apart(first, may_send);
         }
         let actions =

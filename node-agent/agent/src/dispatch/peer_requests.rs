@@ -151,7 +151,7 @@ impl Agent {
             let reason = "it runs another version of homing than the program's wardens";
             return vec![Refusal::Version { reason: reason.into() }];
         }
-        if self.balancer.closed_reason(&self.jobs).is_some() {
+        if self.balancer.gate().closed_reason(&self.jobs).is_some() {
             return vec![Refusal::Closed];
         }
         self.programs.hosting_refusals(offer, &self.reporter.report.bodies)

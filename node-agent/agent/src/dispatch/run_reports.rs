@@ -11,7 +11,8 @@ use crate::run_report::guest_times;
 impl Agent {
     pub(super) fn sample_runs(&mut self) {
         if !self.programs.observed_runs.is_empty() {
-            let conditions = self.with_balancer(|balancer, context| balancer.run_conditions(context));
+            let conditions =
+                self.with_balancer(|balancer, context| balancer.survey(context).run_conditions());
             self.programs.sample_runs(&conditions, &self.peers, &self.consensus.state());
         }
     }
@@ -35,7 +36,7 @@ impl Agent {
         for (guest, stays) in times {
             self.programs.on_guest_usage(guest, &self.peers.name_of(guest), &stays);
         }
-        let conditions = self.with_balancer(|balancer, context| balancer.run_conditions(context));
+        let conditions = self.with_balancer(|balancer, context| balancer.survey(context).run_conditions());
         match self.programs.finish_report(run, &conditions) {
             Ok((response, event)) => {
                 self.log_events([event]);

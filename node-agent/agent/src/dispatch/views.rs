@@ -49,7 +49,7 @@ impl Agent {
     }
 
     fn updated_own_report(&mut self) -> Report {
-        let closed = self.balancer.closed_reason(&self.jobs);
+        let closed = self.balancer.gate().closed_reason(&self.jobs);
         self.reporter.updated_report(&mut self.programs, &self.moves, closed)
     }
 

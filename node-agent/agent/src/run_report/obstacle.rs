@@ -1,6 +1,7 @@
 //! Decides what limits a run at one instant.
 
 use cluster::queue::RunObstacle;
+use policy::balance::StayReason;
 
 use crate::balance::RunConditions;
 
@@ -28,8 +29,8 @@ pub(super) struct RunLoad {
 pub(super) struct BusyProcess {
     pub(super) demand: f64,
     pub(super) cpu_s: f64,
-    pub(super) is_loading: bool,
-    pub(super) makes_many_calls: bool,
+    /// Why load balancing keeps it at home, if it does.
+    pub(super) stay_reason: Option<StayReason>,
     pub(super) is_pinned: bool,
     pub(super) is_grouped: bool,
     /// Why the process cannot migrate, after its name.
@@ -60,9 +61,13 @@ impl RunLoad {
             Some(process) if is_crowded && process.cpu_s < SHORT_PROCESS_CPU_S.min(self.reaped_cpu_s) => {
                 RunObstacle::ShortProcesses
             }
-            Some(process) if is_crowded && process.is_loading => RunObstacle::Loading,
-            Some(process) if is_crowded && process.makes_many_calls => RunObstacle::Calls,
-            _ if is_crowded => RunObstacle::NoGainExpected,
+            busiest if is_crowded => match busiest.and_then(|process| process.stay_reason) {
+                Some(StayReason::Loading) => RunObstacle::Loading,
+                Some(StayReason::Probation(_) | StayReason::ManyCalls | StayReason::ShortTasks) => {
+                    RunObstacle::Calls
+                }
+                _ => RunObstacle::NoGainExpected,
+            },
             _ => RunObstacle::FewProcesses,
         };
         Some((obstacle, None))
@@ -114,7 +119,8 @@ mod tests {
         assert_eq!(obstacle(|run, one| (run.home_demand, one.demand) = (4.0, 4.0)), Some(Threads));
         assert_eq!(obstacle(|_, one| (one.is_grouped, one.demand) = (true, 8.0)), Some(SharedMemory));
         assert_eq!(obstacle(|run, one| (run.reaped_cpu_s, one.cpu_s) = (2.0, 0.1)), Some(ShortProcesses));
-        assert_eq!(obstacle(|_, one| one.is_loading = true), Some(Loading));
+        assert_eq!(obstacle(|_, one| one.stay_reason = Some(StayReason::Loading)), Some(Loading));
+        assert_eq!(obstacle(|_, one| one.stay_reason = Some(StayReason::ManyCalls)), Some(Calls));
         assert_eq!(obstacle(|_, one| one.is_pinned = true), Some(Pinned));
         assert_eq!(obstacle(|_, one| one.refusal = Some("device memory".into())), Some(CannotMigrate));
         let after_failure = obstacle(|run, _| {

@@ -108,12 +108,10 @@ impl Sampler<'_> {
 
     fn describe(&self, demand: f64, process: &Process) -> BusyProcess {
         let pid = process.pid;
-        let load = self.conditions.loads.get(&pid).copied().unwrap_or_default();
         BusyProcess {
             demand,
             cpu_s: process.cpu_ticks as f64 / procfs::TICKS_PER_S as f64,
-            is_loading: load.role == Role::Loading,
-            makes_many_calls: load.is_on_probation || load.calls_per_cpu_s > CALLS_PER_CPU_S_MAX,
+            stay_reason: self.conditions.loads.get(&pid).and_then(|load| load.stay_reason),
             is_pinned: self.programs.is_process_pinned(pid),
             is_grouped: self.conditions.grouped_pids.contains(&pid),
             refusal: self
@@ -141,6 +139,3 @@ const BUSY_CORES_MIN: f64 = 0.1;
 
 /// Maximum number of ancestors that are searched for the root of a process tree.
 const TREE_DEPTH_MAX: usize = 64;
-
-/// The rate at which calls would take a fifth of a process's time on a LAN.
-const CALLS_PER_CPU_S_MAX: f64 = 1000.0;

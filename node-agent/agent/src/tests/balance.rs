@@ -1,8 +1,7 @@
 //! Tests of an agent's replies to load-balancing requests.
 
-use cluster::membership::node_number;
 use policy::balance::reservations::Refusal;
-use policy::balance::{Cause, NodeLoad, NodeNumber, Tunables, UniformRtt, placement};
+use policy::balance::{Cause, NodeLoad, NodeNumber};
 use policy::gossip::LoadEntry;
 use protocol::balance::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
 
@@ -86,29 +85,6 @@ async fn new_program_is_accepted_only_above_the_minimum_benefit() {
     }
 }
 
-/// The target computes with the rounded load that home reports, so home must use the same values.
-#[tokio::test]
-async fn home_computes_with_the_rounded_load_that_it_reports() {
-    let TestAgent { mut agent, queue: _queue, process: _, _dir } = alpha();
-    let me = node_number(agent.node.me.id);
-    let load = |node, cores, demand| {
-        NodeLoad::new(node, cores, 1.0, 1000.0).and_then(|node| node.with_load(demand, 10.0)).unwrap()
-    };
-    let (here, there) = (load(me, 0.3, 41.0), load(NodeNumber(2), 1.0, 2.0));
-    let proposal = {
-        let facts = reported_load(agent.node.me.id, 7);
-        agent.with_balancer(|balancer, _| balancer.placement_request(&here, &[there], facts)).unwrap()
-    };
-    let (tunables, distance) = (Tunables::default(), UniformRtt(0.0));
-    let reported_cost = placement::cost(
-        &proposal.usage.as_placement_input(),
-        &proposal.source.load().unwrap(),
-        &distance,
-        &tunables,
-    );
-    assert_eq!(proposal.targets[0].1.here_s, reported_cost);
-}
-
 #[tokio::test]
 async fn only_the_hosting_node_may_propose_a_move() {
     let mut alpha = alpha();
@@ -132,7 +108,7 @@ async fn only_the_hosting_node_may_propose_a_move() {
 }
 
 fn may_balance(agent: &mut Agent, process: &ProcessId) -> bool {
-    agent.with_balancer(|balancer, context| balancer.may_migrate(context, process, Cause::Benefit))
+    agent.with_balancer(|balancer, context| balancer.survey(context).may_migrate(process, Cause::Benefit))
 }
 
 #[tokio::test]

@@ -6,10 +6,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::load::NodeLoad;
 
 /// The measured or predicted usage of one adopted process.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ShortTask {
     /// CPU-seconds of the program.
     pub cpu_s: f64,
@@ -130,7 +132,7 @@ impl ShortTask {
 }
 
 /// The state of one run at a guest where it has a free slot.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct OpenGuest {
     /// The guest's load without the run's slots.
     pub load: NodeLoad,
@@ -173,7 +175,7 @@ pub fn slots_to_grant(load: &NodeLoad) -> u32 {
 const TASKS_PER_CORE: f64 = 1.5;
 
 /// The demand beyond home's cores from which a process waits for one.
-const WAITING_DEMAND_MIN: f64 = 0.5;
+pub(super) const WAITING_DEMAND_MIN: f64 = 0.5;
 
 /// The CPU-seconds and calls that a task is assumed to cost home until some have been measured: those of a C compiler.
 const ASSUMED_HOME_S: f64 = 0.03;

@@ -40,7 +40,7 @@ pub struct Affinity<'a> {
     pub peers: &'a [MessagePeer],
 }
 
-impl Affinity<'_> {
+impl<'a> Affinity<'a> {
     /// Returns the affinity of a process with no known calls or peers.
     #[must_use]
     pub fn home_only(home: NodeNumber) -> Affinity<'static> {
@@ -66,7 +66,7 @@ impl Affinity<'_> {
     }
 
     /// Returns the process's home and the nodes of its peers, which are always considered as migration targets.
-    pub fn home_and_peer_nodes(&self) -> impl Iterator<Item = NodeNumber> + '_ {
+    pub fn home_and_peer_nodes(self) -> impl Iterator<Item = NodeNumber> + 'a {
         std::iter::once(self.home).chain(self.peers.iter().take(MESSAGE_PEERS_MAX).map(|peer| peer.node))
     }
 }

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use super::tunables::Tunables;
 
-/// Damps excessive migration: records when processes left this node, and raises the required benefit if the
-/// cluster-wide rate is too high.
+/// Records when processes left this node, to find the rate for [`Tunables::required_benefit_s`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MigrationDamper {
     migration_times: VecDeque<Duration>,
@@ -30,14 +29,12 @@ impl MigrationDamper {
         u8::try_from(recent).unwrap_or(u8::MAX)
     }
 
-    /// Returns the minimum benefit for a migration, in seconds, given the recent migration counts of the other nodes.
+    /// Returns the cluster's migrations per second and node, given the recent migration counts of the other nodes.
     #[must_use]
-    pub fn benefit_min_s(&self, now: Duration, others: impl Iterator<Item = u8>, tunables: &Tunables) -> f64 {
+    pub fn rate_per_s(&self, now: Duration, others: impl Iterator<Item = u8>, tunables: &Tunables) -> f64 {
         let own = (f64::from(self.recent_migrations(now, tunables)), 1.0);
         let (moves, nodes) = others.fold(own, |sum, moves| (sum.0 + f64::from(moves), sum.1 + 1.0));
-        let per_s = moves / nodes / tunables.rate_window.as_secs_f64();
-        let factor = if per_s > tunables.migration_rate_max_per_s { 2.0 } else { 1.0 };
-        factor * tunables.benefit_min_s
+        moves / nodes / tunables.rate_window.as_secs_f64()
     }
 }
 
@@ -55,7 +52,11 @@ mod tests {
             brake.record_migration(Duration::from_secs(second));
         }
         let needed = |now_s, others: &[u8]| {
-            brake.benefit_min_s(Duration::from_secs(now_s), others.iter().copied(), &tunables)
+            tunables.required_benefit_s(brake.rate_per_s(
+                Duration::from_secs(now_s),
+                others.iter().copied(),
+                &tunables,
+            ))
         };
         assert_eq!(needed(20, &[]), 1.0);
         assert_eq!(needed(20, &[16, 12]), 1.0);

@@ -5,36 +5,22 @@
 //! CPU-bound at home, and only its migration shows what it costs.
 
 use std::collections::BTreeMap;
-use std::ops::{Add, Sub};
 use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
 
 use super::fair_share::key_to_evict;
 use super::payback::first_migration_cpu_s;
 use super::tunables::Tunables;
 
 /// The CPU-seconds of a family that is away.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, derive_more::Display)]
+#[display("cost its home {home_s:.2} CPU seconds for {work_s:.2} of work")]
 pub struct AwayCost {
     /// Those of its home warden. The deputy's do not count, because its calls would take as long in a program at home.
     pub home_s: f64,
     /// Those of its bodies.
     pub work_s: f64,
-}
-
-impl Add for AwayCost {
-    type Output = AwayCost;
-
-    fn add(self, other: AwayCost) -> AwayCost {
-        AwayCost { home_s: self.home_s + other.home_s, work_s: self.work_s + other.work_s }
-    }
-}
-
-impl Sub for AwayCost {
-    type Output = AwayCost;
-
-    fn sub(self, other: AwayCost) -> AwayCost {
-        AwayCost { home_s: self.home_s - other.home_s, work_s: self.work_s - other.work_s }
-    }
 }
 
 impl AwayCost {
@@ -80,7 +66,7 @@ impl CostWatch {
             return None;
         }
         let (started_at, start) = *self.period_start.get_or_insert((now, total));
-        let period = total - start;
+        let period = AwayCost { home_s: total.home_s - start.home_s, work_s: total.work_s - start.work_s };
         let period_cpu_s = evidence.0 / PERIODS_PER_EVIDENCE;
         let is_expired = now.saturating_sub(started_at).as_secs_f64() > period_cpu_s / BURDEN_CORES_MIN;
         if period.home_s < period_cpu_s && !is_expired {
@@ -89,7 +75,8 @@ impl CostWatch {
         self.period_start = Some((now, total));
         let earlier = std::mem::take(&mut self.losses);
         if period.is_loss() && !is_expired {
-            self.losses = earlier + period;
+            self.losses =
+                AwayCost { home_s: earlier.home_s + period.home_s, work_s: earlier.work_s + period.work_s };
         }
         // A single period may have ended at a late report.
         (earlier.is_loss() && self.losses.is_proven_loss(evidence)).then_some(self.losses)
@@ -116,7 +103,7 @@ struct ProgramCost {
 }
 
 /// The reason why the processes of a program stay at home for now.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Probation {
     /// The cost of the program's recent migrations.
     pub cost: AwayCost,

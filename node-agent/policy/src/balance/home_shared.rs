@@ -7,6 +7,8 @@
 
 use std::collections::HashMap;
 
+use super::verdict::StayReason;
+
 /// The remote accesses that a process makes, or would make, away from home.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct AccessLoad {
@@ -56,15 +58,6 @@ impl MemoryLoads {
     pub fn highest(&self, memories: &[u64]) -> f64 {
         memories.iter().filter_map(|memory| self.0.get(memory)).copied().fold(0.0, f64::max)
     }
-}
-
-/// Why a process must not leave its shared memory now.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StayReason {
-    /// The process would spend more than [`OWN_TRIP_FRACTION_MAX`] of its time on trips.
-    ShortTasks,
-    /// The trips of its sharers already take [`MEMORY_TRIP_FRACTION_MAX`] of each second.
-    BusyMemory,
 }
 
 /// Returns why a process with the estimated load `own` must stay at home, if it must. `memory_trip_fraction` is that

@@ -38,7 +38,6 @@ fn process<'a>(number: u64, affinity: Affinity<'a>, history: &'a MigrationHistor
         dirty_mib_s,
         affinity,
         history,
-        movable: true,
         has_node_to_itself: false,
     }
 }

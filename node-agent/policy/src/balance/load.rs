@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub struct NodeNumber(pub u32);
 
 /// Conditions that close a node to incoming processes, regardless of its load.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AdmissionState {
     /// The node is being drained.
     pub draining: bool,
@@ -40,11 +40,12 @@ pub struct InvalidLoad {
 }
 
 /// A node's capacity and load, as measured or as last reported.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NodeLoad {
     /// The node's number.
     pub node: NodeNumber,
     /// Whether the node accepts incoming processes.
+    #[serde(default)]
     pub admission: AdmissionState,
     cores: f64,
     speed: f64,

@@ -1,5 +1,7 @@
 //! Migrates processes away from a node that is running out of memory, regardless of its CPU load.
 
+use serde::{Deserialize, Serialize};
+
 use super::affinity::NodeRtt;
 use super::decision::Cause;
 use super::load::NodeLoad;
@@ -8,7 +10,7 @@ use super::reservations::{Refusal, ReservationRequest, Reservations};
 use super::tunables::Tunables;
 
 /// Indicators of memory pressure that the amount of used memory does not show.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct MemoryPressure {
     /// Swap-in rate, in MiB/s.
     pub swap_in_mib_s: f64,
@@ -35,9 +37,7 @@ pub fn rank<D: NodeRtt>(
 ) -> Vec<Proposal> {
     let tunables = context.tunables;
     let excess_mib = source.mem_used_mib() - tunables.evict_memory_fraction * source.mem_total_mib();
-    let movable = |process: &&Process<'_>| {
-        process.movable && process.history.may_leave(Cause::Memory, context.now, tunables)
-    };
+    let movable = |process: &&Process<'_>| process.history.may_leave(Cause::Memory, context.now, tunables);
     let mut leaving: Vec<&Process<'_>> = processes.iter().filter(movable).collect();
     // Processes that free enough memory come first, smallest first; then the others, largest first.
     leaving.sort_by(|a, b| {

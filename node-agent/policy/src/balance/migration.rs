@@ -31,8 +31,6 @@ pub struct Process<'a> {
     pub affinity: Affinity<'a>,
     /// The process's recent migrations.
     pub history: &'a MigrationHistory,
-    /// False if the process is pinned, frozen, already migrating, or cannot migrate.
-    pub movable: bool,
     /// Whether the rest of the source's load [does not count](super::contention) for this process.
     pub has_node_to_itself: bool,
 }
@@ -152,8 +150,7 @@ pub fn rank<D: NodeRtt>(
     let window_best = context.target_loads.iter().filter(open).map(discounted).fold(f64::INFINITY, f64::min);
     let mut proposals = Vec::with_capacity(tunables.target_queries_max + 1);
     for process in processes {
-        let eligible = process.movable
-            && process.cpu_age_s >= tunables.cpu_used_min_s
+        let eligible = process.cpu_age_s >= tunables.cpu_used_min_s
             && process.history.may_leave(Cause::Benefit, context.now, tunables);
         if !eligible {
             continue;
@@ -238,10 +235,8 @@ pub fn admit_process(
 /// Returns the nodes that are always candidate targets for these processes: their homes and the nodes of the processes
 /// that they communicate with.
 #[must_use]
-pub fn home_and_peer_nodes(processes: &[Process<'_>]) -> Vec<NodeNumber> {
-    let nodes: BTreeSet<_> =
-        processes.iter().flat_map(|process| process.affinity.home_and_peer_nodes()).collect();
-    nodes.into_iter().collect()
+pub fn home_and_peer_nodes<'a>(affinities: impl Iterator<Item = Affinity<'a>>) -> BTreeSet<NodeNumber> {
+    affinities.flat_map(Affinity::home_and_peer_nodes).collect()
 }
 
 /// Fraction of a core that must be free for it to count as idle. Forwarded calls and waiting parents use the rest.

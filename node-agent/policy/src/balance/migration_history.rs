@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::decision::Cause;
 use super::load::NodeNumber;
 use super::tunables::Tunables;
 
 /// Migration history of one process. Its home keeps it, because home grants every migration.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct MigrationHistory {
     last_migrated_at: Option<Duration>,
     previous_nodes: Vec<(NodeNumber, Duration)>,

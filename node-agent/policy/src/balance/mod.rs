@@ -4,11 +4,15 @@
 //! [`Duration`](std::time::Duration) on its monotonic clock, the loads of nodes and processes, and the random number
 //! generator. Agents and the simulator in `farm` run the same code.
 //!
+//! [`decide`] takes the [facts] about one process, and returns whether it stays and why, leaves, or returns home. Balancing,
+//! adoption, evictions, `homing why`, the reports of runs and the simulator all call it.
+//!
 //! ```text
-//! a program starts:  placement::rank     ──▶ ask the best target ──▶ it reserves capacity, or the search continues
-//! every half second: migration::rank     ──▶ ask the best target ──▶ it reserves capacity, or the next is asked
-//! memory pressure:   memory_relief::rank ──▶ ask the best target ──▶ it reserves capacity, or the next is asked
-//! drain or owner:    evict::Eviction     ──▶ one target for each body, or home if there is none
+//! facts ──▶ decide ──▶ Stay(reason)
+//!                  ──▶ Leave  ──▶ proposals ──▶ ask the best target ──▶ it reserves capacity, or the next is asked
+//!                  ──▶ Return ──▶ home recalls the family
+//! a program is yet to start: placement::rank ──▶ the nodes on which it would run fastest
+//! drain or owner:            evict::Eviction ──▶ one target for each body, or home if there is none
 //! ```
 //!
 //! Load is measured in cores: `demand` is the number of cores that the runnable threads of a node or process would keep
@@ -72,7 +76,9 @@ pub mod affinity;
 pub mod brake;
 pub mod contention;
 pub mod decision;
+pub mod distance;
 pub mod evict;
+pub mod facts;
 mod fair_share;
 pub mod home_cost;
 pub mod home_shared;
@@ -91,6 +97,7 @@ pub mod role;
 pub mod search;
 pub mod sent_load;
 pub mod tunables;
+mod verdict;
 
 #[cfg(test)]
 mod invariants;
@@ -100,3 +107,4 @@ pub use decision::{Cause, MigrationDecision};
 pub use load::{AdmissionState, InvalidLoad, NodeLoad, NodeNumber};
 pub use random::Random;
 pub use tunables::Tunables;
+pub use verdict::{ReturnReason, StayReason, Verdict, decide};

@@ -3,6 +3,8 @@
 //! The CPU of an overloaded home is the bottleneck of a build or a script: home captures and sends the memory, and then
 //! executes every forwarded call. Migrating a short process can therefore cost home more than finishing it there.
 
+use serde::{Deserialize, Serialize};
+
 use super::tunables::Tunables;
 
 /// Resource usage of a process at home that might migrate, including the processes that share its memory.
@@ -18,6 +20,22 @@ pub struct CandidateUsage {
     pub calls_per_cpu_s: f64,
     /// The writes among them. They count twice, because the file cache answers many of the other calls without home.
     pub writes_per_cpu_s: f64,
+}
+
+/// System calls per CPU-second.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct CallRates {
+    /// Calls that would be forwarded home.
+    pub calls_per_cpu_s: f64,
+    /// The write calls among them.
+    pub writes_per_cpu_s: f64,
+}
+
+/// Returns the age of a process that has done `work_s` CPU-seconds of work. On an overloaded node processes accumulate
+/// little CPU time, and one that has been runnable for long is unlikely to exit soon either.
+#[must_use]
+pub fn age_s(work_s: f64, cpu_demanded_s: f64, tunables: &Tunables) -> f64 {
+    work_s.max((cpu_demanded_s / RUNNABLE_TO_CPU_TIME_RATIO).min(tunables.cpu_used_min_s))
 }
 
 /// Returns whether the candidate's predicted remaining CPU time is several times the CPU time that its migration would
@@ -65,7 +83,7 @@ pub const FORWARDED_CALL_CPU_S: f64 = 50e-6;
 
 /// Seconds that a process must be runnable, running or waiting for a core, to be credited with one CPU-second of use
 /// when its remaining lifetime is estimated.
-pub const RUNNABLE_TO_CPU_TIME_RATIO: f64 = 4.0;
+const RUNNABLE_TO_CPU_TIME_RATIO: f64 = 4.0;
 
 /// CPU-seconds that any migration costs home.
 const MIGRATION_FIXED_COST_S: f64 = 0.02;

@@ -18,7 +18,7 @@ pub struct Run {
 }
 
 /// Predicted resource usage of the next run.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PredictedUsage {
     /// Median rate of forwarded calls in recent runs, per CPU-second.
     pub calls_per_cpu_s: f64,
@@ -29,8 +29,7 @@ pub struct PredictedUsage {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Profile {
     runs: u64,
-    /// Histogram of run lengths. The first bucket ends at 1/16 CPU-second, and each further bound is twice the previous
-    /// one.
+    /// Unused, but releases up to 0.3.0 cannot load a profile without it.
     lifetimes: Vec<u32>,
     recent: Vec<Run>,
     /// Value of `Profiles::clock` at the last run, for evicting the least recently run program.
@@ -59,9 +58,6 @@ impl Profiles {
         let profile = self.programs.entry(key.to_owned()).or_default();
         profile.used = self.clock;
         profile.runs += 1;
-        profile.lifetimes.resize(LIFETIME_BUCKETS, 0);
-        let bucket = &mut profile.lifetimes[lifetime_bucket(run.cpu_s)];
-        *bucket = bucket.saturating_add(1);
         if profile.recent.len() == PROFILE_RUNS_MAX {
             profile.recent.remove(0);
         }
@@ -105,12 +101,6 @@ impl Profiles {
     }
 }
 
-/// Returns the index of the histogram bucket for a run of `cpu_s` CPU-seconds.
-fn lifetime_bucket(cpu_s: f64) -> usize {
-    let bounds_s = std::iter::successors(Some(FIRST_LIFETIME_BUCKET_END_S), |bound_s| Some(2.0 * bound_s));
-    bounds_s.take(LIFETIME_BUCKETS - 1).take_while(|bound_s| cpu_s >= *bound_s).count()
-}
-
 /// Separates the program from the user in a key.
 pub const USER_SEPARATOR: char = '/';
 
@@ -123,12 +113,6 @@ const TYPICAL_RUN_MIN_CPU_S: f64 = 0.5;
 /// Number of recent runs kept per program; older runs do not affect the prediction.
 const PROFILE_RUNS_MAX: usize = 20;
 
-/// Number of buckets in a profile's histogram of CPU-seconds per run.
-const LIFETIME_BUCKETS: usize = 24;
-
-/// Upper bound of the first bucket in a profile's histogram of CPU-seconds per run.
-const FIRST_LIFETIME_BUCKET_END_S: f64 = 0.0625;
-
 /// Maximum number of profiles, for all users together.
 pub const PROFILED_PROGRAMS_MAX: usize = 4096;
 
@@ -140,8 +124,8 @@ mod tests {
     use super::*;
 
     impl Profiles {
-        fn lifetimes(&self, key: &str) -> &[u32] {
-            self.programs.get(key).map_or(&[], |profile| &profile.lifetimes)
+        fn runs(&self, key: &str) -> u64 {
+            self.programs.get(key).map_or(0, |profile| profile.runs)
         }
     }
 
@@ -163,8 +147,8 @@ mod tests {
             profiles.record_run("cc", Run { cpu_s: 3.0, calls_per_cpu_s: 10.0 * mem_mib, mem_mib });
         }
         assert_eq!(profiles.predict("cc"), Some(PredictedUsage { calls_per_cpu_s: 3000.0, mem_mib: 400.0 }));
-        assert_eq!(profiles.lifetimes("cc").iter().sum::<u32>(), 4);
-        assert_eq!(profiles.lifetimes("cc")[6], 4, "all runs belong in the bucket from 2 to 4 s");
+        assert_eq!(profiles.runs("cc"), 4);
+        assert_eq!(profiles.recent_cpu_s("cc"), [3.0; 4]);
     }
 
     #[test]
@@ -176,7 +160,7 @@ mod tests {
         }
         assert_eq!(profiles.predict("cc").unwrap().calls_per_cpu_s, 1.0);
         profiles.record_run("cc", Run { cpu_s: f64::NAN, calls_per_cpu_s: 1.0, mem_mib: 1.0 });
-        assert_eq!(profiles.lifetimes("cc").iter().sum::<u32>(), 40);
+        assert_eq!(profiles.runs("cc"), 40);
     }
 
     #[test]
@@ -187,8 +171,8 @@ mod tests {
             profiles.record_run(&program.to_string(), Run { cpu_s: 1.0, calls_per_cpu_s: 1.0, mem_mib: 1.0 });
         }
         assert_eq!(profiles.programs.len(), PROFILED_PROGRAMS_MAX);
-        assert!(profiles.lifetimes("0").is_empty());
-        assert!(!profiles.lifetimes("cc/1000").is_empty(), "another user's profile must stay");
+        assert_eq!(profiles.runs("0"), 0);
+        assert_eq!(profiles.runs("cc/1000"), 1, "another user's profile must stay");
     }
 
     #[test]

@@ -3,8 +3,10 @@
 //! Away from home, a coordinator delays every worker that waits for it, and loading costs home about as much CPU time as
 //! it saves. All periods are in the process's own CPU time, so that the result does not depend on the load of its node.
 
+use serde::{Deserialize, Serialize};
+
 /// The part that a process currently plays in its run.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
     /// The process may migrate by its load.
     #[default]
@@ -16,12 +18,6 @@ pub enum Role {
 }
 
 impl Role {
-    /// Returns whether a process with this role and CPU demand may leave home for load.
-    #[must_use]
-    pub fn may_leave(self, demand: f64) -> bool {
-        self == Role::Worker && demand >= BUSY_DEMAND_MIN
-    }
-
     /// Returns the part of a process's demand that counts as load. A coordinator's wake-ups make it look busy on an
     /// overloaded node, which would drive the last worker from home.
     #[must_use]

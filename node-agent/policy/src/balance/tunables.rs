@@ -123,6 +123,12 @@ impl Tunables {
         Tunables { bandwidth_mib_s: link_mib_s.min(defaults.bandwidth_mib_s), ..defaults }
     }
 
+    /// Returns the seconds that a migration must save while the cluster makes this many per second and node.
+    #[must_use]
+    pub fn required_benefit_s(&self, migrations_per_s: f64) -> f64 {
+        self.benefit_min_s * if migrations_per_s > self.migration_rate_max_per_s { 2.0 } else { 1.0 }
+    }
+
     /// Returns how much migrations of these sizes, in MiB, count against the limit on concurrent migrations. A large
     /// one counts as 1 (one *slot*). Small ones mostly wait for round trips, and count as less.
     pub(super) fn weighted_migration_count(&self, sizes_mib: impl Iterator<Item = f64>) -> f64 {

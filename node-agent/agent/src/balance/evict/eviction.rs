@@ -3,8 +3,6 @@
 //! A drain evicts guest processes and this node's own unpinned programs. When the owner reclaims the machine, guest
 //! processes get almost no CPU time until they have left. A shutdown evicts only guest processes.
 
-use std::time::Duration;
-
 use cluster::membership::node_number;
 use machine::procfs;
 use migration::arrive::cgroups;
@@ -16,105 +14,98 @@ use protocol::balance::{FamilyUsage, RebalanceRequest};
 use protocol::control::ToWarden;
 use rustix::process::{Pid, getpriority_process, setpriority_process};
 
-use crate::balance::{Balancer, Context};
+use crate::balance::Action;
+use crate::balance::survey::Survey;
 use crate::programs::families::Families;
 use crate::programs::warden_events::notify_wardens;
 
-impl Balancer {
-    /// Migrates processes away, a few at a time, while this node is being drained or its owner has taken the machine
-    /// back.
-    pub(crate) fn run_eviction(&mut self, context: &Context<'_>) {
-        let (now, name) = (context.now, &context.me.name);
+/// Empties this node while it is closed.
+#[derive(Debug, Default)]
+pub(crate) struct Evictor {
+    eviction: Option<(Cause, Eviction)>,
+    /// Whether guest processes get almost no CPU time; `None` until this agent has first set their priority.
+    are_guests_throttled: Option<bool>,
+    /// Whether the event log already says that the current eviction has left this node without guest processes.
+    has_logged_end: bool,
+}
+
+impl Evictor {
+    pub(crate) fn is_active(&self) -> bool {
+        self.eviction.is_some()
+    }
+
+    /// Returns the migrations to request now, and adds the entries for the event log to `actions`.
+    pub(crate) fn step(&mut self, survey: &Survey<'_>, actions: &mut Vec<Action>) -> Vec<RebalanceRequest> {
+        let (Survey { context, state, .. }, mut requests) = (*survey, Vec::new());
+        let Some(load) = state.measured_load(context) else { return requests };
+        let (name, is_shutting_down) = (&context.me.name, state.gate.is_shutting_down());
         let has_guests = context.programs.families.hosted().next().is_some();
-        self.admission_gate.poll_owner(now, has_guests, |pid| context.programs.managed.get(pid).is_some());
-        let Some(local_load) = self.measured_load(context) else { return };
-        let is_shutting_down = self.admission_gate.is_shutting_down;
-        if is_shutting_down {
-            self.hurry_eviction(now);
-        }
-        let cause = match local_load.admission {
-            _ if is_shutting_down => Some(Cause::Drain),
-            admission if admission.owner_active => Some(Cause::Owner),
-            admission if admission.draining => Some(Cause::Drain),
-            _ => None,
+        let cause = match load.admission {
+            admission if admission.owner_active && !is_shutting_down => Some(Cause::Owner),
+            admission => admission.draining.then_some(Cause::Drain),
         };
-        let former = self.eviction.take();
         // Throttle on every pass, because a body may have arrived while the node was closing. Once all have left, lift
         // the throttle so that exiting bodies free their memory quickly.
         let throttle = cause == Some(Cause::Owner) && has_guests;
         // A newly started agent does not know whether its predecessor left the throttle on.
-        if throttle || self.guests_throttled != Some(false) {
+        if self.are_guests_throttled.replace(throttle) != Some(false) || throttle {
             set_guests_throttled(&context.programs.families, throttle);
-            self.guests_throttled = Some(throttle);
         }
-        let Some(cause) = cause else { return };
-        let former = former.filter(|(previous_cause, _)| *previous_cause == cause);
-        let mut eviction = former.map(|(_, eviction)| eviction).unwrap_or_else(|| {
-            self.eviction_end_logged = false;
-            self.log_event(format!("{name} is being emptied: its processes are migrating away"));
-            Eviction::new(local_load.node)
+        self.eviction.take_if(|(former, _)| Some(*former) != cause);
+        let Some(cause) = cause else { return requests };
+        let (_, eviction) = self.eviction.get_or_insert_with(|| {
+            self.has_logged_end = false;
+            actions
+                .push(Action::LogEvent(format!("{name} is being emptied: its processes are migrating away")));
+            (cause, Eviction::new(load.node))
         });
-        let (usage, distance, tunables) = (self.family_usages(), self.rtt_estimates.clone(), self.tunables);
-        for number in eviction.migrating_ids().to_vec() {
-            match usage.iter().find(|usage| unique_family_id(usage) == number) {
-                None => eviction.record_departure(number),
-                Some(usage) if self.leaving_since.contains_key(&usage.process) => {}
-                Some(_) => eviction.record_failure(number),
+        let (usages, nodes, tunables) =
+            (state.usages(context), state.cluster.all(context.now), &state.tunables);
+        let usage_of = |id| usages.iter().find(|usage| unique_family_id(usage) == id);
+        for id in eviction.migrating_ids().to_vec() {
+            match usage_of(id) {
+                None => eviction.record_departure(id),
+                Some(usage) if state.departures.contains(&usage.process) => {}
+                Some(_) => eviction.record_failure(id),
             }
         }
         // Reclaiming or shutting down the machine does not evict this node's own programs.
-        let must_leave = |usage: &&FamilyUsage| {
-            cause == Cause::Drain && !is_shutting_down || usage.process.home != context.me.id
-        };
-        let may_leave = |usage: &&FamilyUsage| self.may_request_migration(context, &usage.process, cause);
-        let leaving = usage.iter().filter(must_leave).filter(may_leave).map(|usage| Evictee {
+        let is_guest = |usage: &FamilyUsage| usage.process.home != context.me.id;
+        let leaving =
+            usages.iter().filter(|usage| cause == Cause::Drain && !is_shutting_down || is_guest(usage));
+        let leaving = leaving.filter(|usage| survey.may_evict(&usage.process, cause)).map(|usage| Evictee {
             id: unique_family_id(usage),
             demand: usage.demand,
             mem_mib: usage.mem_mib,
             affinity: usage.affinity(),
         });
-        let nodes = self.gossiped_loads(now);
-        for action in eviction.start_migrations(&leaving.collect::<Vec<_>>(), &nodes, &distance, &tunables) {
-            match action {
-                evict::Action::Move { number, to } => {
-                    let usage = usage.iter().find(|usage| unique_family_id(usage) == number).cloned();
-                    let Some(usage) = usage else { continue };
-                    let is_own = usage.process.home == context.me.id;
-                    if !is_own {
-                        notify_wardens(
-                            context.programs.supervisor.family_warden_sockets(usage.process),
-                            &ToWarden::MustLeave,
-                        );
-                    }
-                    // For its own processes this node knows the allowed targets; for a guest process, its home filters
-                    // them.
-                    let allowed =
-                        nodes.iter().filter(|node| !is_own || context.may_run_on(&usage.process, node.node));
-                    let targets = eviction_targets(allowed, Some(to), tunables.target_queries_max);
-                    let (source, benefit_min_s) = (LoadEntry::from_load(&local_load), tunables.benefit_min_s);
-                    let request = RebalanceRequest { usage, cause, source, benefit_min_s, targets };
-                    self.submit_request(context, request);
+        for action in eviction.start_migrations(
+            &leaving.collect::<Vec<_>>(),
+            &nodes,
+            state.cluster.distance(),
+            tunables,
+        ) {
+            let evict::Action::Move { number, to } = action else {
+                // The eviction does not see guest processes that have just arrived or are backing off. Local processes
+                // that cannot leave are retried indefinitely, so the end is logged only once.
+                if !has_guests && !std::mem::replace(&mut self.has_logged_end, true) {
+                    actions.push(Action::LogEvent(format!("{name} no longer hosts any guest processes")));
                 }
-                // The eviction does not see guest processes that have just arrived or are backing off.
-                evict::Action::ReportNodeEmpty if has_guests => {}
-                // Report only once: local processes that cannot leave are retried indefinitely.
-                evict::Action::ReportNodeEmpty if std::mem::replace(&mut self.eviction_end_logged, true) => {}
-                evict::Action::ReportNodeEmpty => {
-                    self.log_event(format!("{name} no longer hosts any guest processes"))
-                }
+                continue;
+            };
+            let Some(usage) = usage_of(number).cloned() else { continue };
+            if is_guest(&usage) {
+                let sockets = context.programs.supervisor.family_warden_sockets(usage.process);
+                notify_wardens(sockets, &ToWarden::MustLeave);
             }
+            // For its own processes this node knows the allowed targets; for a guest process, its home filters them.
+            let allowed =
+                nodes.iter().filter(|node| is_guest(&usage) || context.may_run_on(&usage.process, node.node));
+            let targets = eviction_targets(allowed, Some(to), tunables.target_queries_max);
+            let (source, benefit_min_s) = (LoadEntry::from_load(&load), tunables.benefit_min_s);
+            requests.push(RebalanceRequest { usage, cause, source, benefit_min_s, targets });
         }
-        self.eviction = Some((cause, eviction));
-    }
-
-    /// Shortens the delays between requests, because a shutdown waits only a few seconds. A home refuses a repeated
-    /// request for a family that is already migrating.
-    fn hurry_eviction(&mut self, now: Duration) {
-        self.expect_new_workers(now);
-        self.leaving_since.retain(|_, since| now < *since + SHUTDOWN_RETRY_INTERVAL);
-        for tracked in self.tracked_families.values_mut() {
-            tracked.retry_after = tracked.retry_after.min(now + SHUTDOWN_RETRY_INTERVAL);
-        }
+        requests
     }
 }
 
@@ -155,8 +146,6 @@ fn unique_family_id(usage: &FamilyUsage) -> u64 {
     let NodeNumber(home) = node_number(usage.process.home);
     u64::from(home) << 32 | u64::from(usage.process.pid)
 }
-
-const SHUTDOWN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Nice value of guest processes while the machine's owner is using it, which gives them about 1/70 of a normal CPU
 /// share. No guest process has this value otherwise.

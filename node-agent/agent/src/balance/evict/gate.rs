@@ -6,38 +6,43 @@ use machine::config::NodeDirs;
 use policy::balance::AdmissionState;
 use policy::balance::owner::{self, OwnerActivity, OwnerActivityDetector};
 use protocol::view::ClosedReason;
+use transport::NodeId;
 
 use super::flag::PersistentFlag;
 use super::owner_activity::OwnerActivityMonitor;
+use crate::balance::Context;
+use crate::jobs::Jobs;
 use crate::options::BalancingOptions;
 
 /// The conditions that can close this node to guest processes.
 #[derive(Debug)]
 pub(crate) struct AdmissionGate {
+    node: NodeId,
     /// Whether automatic load balancing is enabled on this node.
-    pub(crate) balancing_enabled: bool,
+    balancing_enabled: bool,
     owner_detector: OwnerActivityDetector,
     owner_active: bool,
     activity_monitor: OwnerActivityMonitor,
     /// Set while `homing block` keeps new guest processes away from this node.
-    pub(super) blocked_flag: PersistentFlag,
+    blocked_flag: PersistentFlag,
     /// Set when the machine's owner has taken it back from guest processes with `homing reclaim`.
     reclaim_flag: PersistentFlag,
     /// Set if the node was draining in the last known replicated state.
     drain_flag: PersistentFlag,
     /// Whether the machine is shutting down. Other nodes see that as a drain.
-    pub(super) is_shutting_down: bool,
+    is_shutting_down: bool,
 }
 
 impl AdmissionGate {
     /// Restores the state that the previous agent saved.
-    pub(crate) fn new(options: BalancingOptions, dirs: &NodeDirs) -> AdmissionGate {
+    pub(crate) fn new(node: NodeId, options: BalancingOptions, dirs: &NodeDirs) -> AdmissionGate {
         let mut owner_detector = OwnerActivityDetector::default();
         let reclaim_flag = PersistentFlag::load(dirs.node_flag_file("reclaimed"));
         let is_reclaimed = reclaim_flag.was_set_within(owner::EVICTION_TIMEOUT);
         let activity = OwnerActivity { reclaimed: is_reclaimed, ..OwnerActivity::default() };
         let owner_active = owner_detector.update(activity, Duration::ZERO);
         AdmissionGate {
+            node,
             balancing_enabled: options.enabled,
             owner_detector,
             owner_active,
@@ -49,17 +54,51 @@ impl AdmissionGate {
         }
     }
 
+    /// Returns whether automatic load balancing is enabled on this node.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.balancing_enabled
+    }
+
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.is_shutting_down
+    }
+
+    /// Returns whether this node accepts incoming processes, and if not, why.
+    pub(crate) fn admission(&self, jobs: &Jobs) -> AdmissionState {
+        self.admission_state(
+            jobs.cluster_state().drains.get(self.node).is_some(),
+            jobs.is_cluster_state_current(),
+        )
+    }
+
+    /// Returns why this node accepts no guest processes, not even manually moved ones, if it is closed.
+    pub(crate) fn closed_reason(&self, jobs: &Jobs) -> Option<ClosedReason> {
+        self.reason_for(self.admission(jobs))
+    }
+
+    /// Returns whether this node could send a process that comes home away again.
+    pub(crate) fn can_rebalance(&self, jobs: &Jobs) -> bool {
+        self.balancing_enabled && !self.admission(jobs).draining
+    }
+
+    pub(crate) fn close_for_shutdown(&mut self) {
+        self.is_shutting_down = true;
+    }
+
+    pub(crate) fn set_blocked(&mut self, is_blocked: bool) -> std::io::Result<()> {
+        self.blocked_flag.set(is_blocked)
+    }
+
     /// Persists whether this node is being drained.
-    pub(super) fn persist_drain(&mut self, is_draining: bool) {
+    pub(crate) fn persist_drain(&mut self, is_draining: bool) {
         if let Err(error) = self.drain_flag.set(is_draining) {
             tracing::warn!(%error, "cannot save this node's drain state; it will be lost if the agent restarts");
         }
     }
 
-    /// Returns whether this node accepts incoming processes, and if not, why. `is_draining` comes from the replicated
-    /// state, and `is_current` is whether that state has been synchronized since the agent started. Until then, the
-    /// drain flag saved by the previous agent also counts.
-    pub(crate) fn admission_state(&self, is_draining: bool, is_current: bool) -> AdmissionState {
+    /// `is_draining` comes from the replicated state, and `is_current` is whether that state has been synchronized since
+    /// the agent started. Until then, the drain flag saved by the previous agent also counts.
+    fn admission_state(&self, is_draining: bool, is_current: bool) -> AdmissionState {
         AdmissionState {
             draining: is_draining || self.is_shutting_down || self.drain_flag.is_set() && !is_current,
             blocked_by_admin: !self.balancing_enabled || self.blocked_flag.is_set(),
@@ -67,8 +106,7 @@ impl AdmissionGate {
         }
     }
 
-    /// Returns why this node accepts no guest processes, not even manually moved ones, if it is closed.
-    pub(super) fn closed_reason(&self, admission: AdmissionState) -> Option<ClosedReason> {
+    fn reason_for(&self, admission: AdmissionState) -> Option<ClosedReason> {
         match admission {
             admission if admission.draining => Some(ClosedReason::Drained),
             admission if admission.owner_active => Some(ClosedReason::Reclaimed),
@@ -77,7 +115,7 @@ impl AdmissionGate {
     }
 
     /// Records that the machine's owner has taken it back, which closes it to guest processes for a while.
-    pub(super) fn reclaim_for_owner(&mut self, now: Duration) {
+    pub(crate) fn reclaim_for_owner(&mut self, now: Duration) {
         self.owner_active =
             self.owner_detector.update(OwnerActivity { reclaimed: true, ..OwnerActivity::default() }, now);
         // Recreate the flag file, because its modification time matters.
@@ -86,11 +124,10 @@ impl AdmissionGate {
         }
     }
 
-    /// Checks whether the machine's owner is using it. `has_guests` is whether guest processes still have to leave.
-    /// Processes for which `is_excluded` returns true do not count as the owner's activity.
-    pub(super) fn poll_owner(&mut self, now: Duration, has_guests: bool, is_excluded: impl Fn(u32) -> bool) {
-        let evicting = self.owner_active && has_guests;
-        let activity = self.activity_monitor.poll(now, is_excluded);
+    /// Checks whether the machine's owner is using it. Managed processes do not count as the owner's activity.
+    pub(crate) fn poll_owner(&mut self, &Context { now, programs, .. }: &Context<'_>) {
+        let evicting = self.owner_active && programs.families.hosted().next().is_some();
+        let activity = self.activity_monitor.poll(now, |pid| programs.managed.get(pid).is_some());
         self.owner_active = self.owner_detector.update(OwnerActivity { evicting, ..activity }, now);
         if !self.owner_active {
             // A failure is harmless: removal is retried on every poll, and the flag soon expires.
@@ -108,9 +145,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dirs = NodeDirs { state_dir: dir.path().join("state"), run_dir: dir.path().join("run") };
         dirs.create_state_dirs().unwrap();
-        let gate = || AdmissionGate::new(BalancingOptions::default(), &dirs);
+        let gate = || AdmissionGate::new(NodeId([1; 32]), BalancingOptions::default(), &dirs);
         let closed_reason =
-            |gate: &AdmissionGate, is_draining| gate.closed_reason(gate.admission_state(is_draining, true));
+            |gate: &AdmissionGate, is_draining| gate.reason_for(gate.admission_state(is_draining, true));
         let mut first = gate();
         assert_eq!(
             (closed_reason(&first, false), closed_reason(&first, true)),

@@ -1,6 +1,5 @@
 //! Closes this node to guest processes for its administrator, its owner or a drain, and evicts those that are here.
 
-mod admission;
 pub(super) mod eviction;
 mod flag;
 pub(super) mod gate;

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use machine::config::{read_json, write_json};
 use policy::balance::profile::{Profiles, Run, USER_SEPARATOR};
-use protocol::balance::FamilyUsage;
 
 /// The CPU time, memory and call rate of each program's recent runs, and the file in which they are saved.
 #[derive(Debug)]
@@ -29,12 +28,6 @@ impl ProfileStore {
         ProfileStore { profiles, file, is_dirty: false, last_write: Duration::ZERO }
     }
 
-    /// Records a finished run of `program` with its last observed usage.
-    pub(super) fn record_run(&mut self, program: &str, last: &FamilyUsage) {
-        let FamilyUsage { age_s, calls_per_cpu_s, mem_mib, .. } = *last;
-        self.record(program, Run { cpu_s: age_s, calls_per_cpu_s, mem_mib });
-    }
-
     pub(crate) fn record(&mut self, program: &str, run: Run) {
         if run.mem_mib <= PLAUSIBLE_MEMORY_MAX_MIB {
             self.profiles.record_run(program, run);
@@ -42,21 +35,8 @@ impl ProfileStore {
         }
     }
 
-    /// Returns the peak memory of a program's next run in MiB, if enough runs are known.
-    pub(crate) fn predict_mem_mib(&self, program: &str) -> Option<f64> {
-        self.profiles.predict(program).map(|prediction| prediction.mem_mib)
-    }
-
-    /// Returns the usage of a new program, with the call rate and memory predicted from its earlier runs.
-    pub(crate) fn predict_usage(&self, program: &str, usage: FamilyUsage) -> FamilyUsage {
-        let Some(prediction) = self.profiles.predict(program) else { return usage };
-        let mem_mib = usage.mem_mib.max(prediction.mem_mib);
-        FamilyUsage { mem_mib, calls_per_cpu_s: prediction.calls_per_cpu_s, ..usage }
-    }
-
-    /// Returns the CPU-seconds of a program's recent runs, or nothing if too few are known.
-    pub(crate) fn recent_cpu_s(&self, program: &str) -> Vec<f64> {
-        self.profiles.recent_cpu_s(program)
+    pub(crate) fn profiles(&self) -> &Profiles {
+        &self.profiles
     }
 
     /// Saves the profiles if they have changed, at most once a minute. Killing the agent loses up to a minute of
@@ -105,8 +85,6 @@ const PROFILE_SAVE_INTERVAL: Duration = Duration::from_secs(60);
 mod tests {
     use std::process::Command;
 
-    use transport::{NodeId, ProcessId};
-
     use super::*;
 
     #[test]
@@ -137,26 +115,15 @@ mod tests {
     fn profiles_survive_an_agent_restart() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("profiles.json");
-        let process = ProcessId { home: NodeId([1; 32]), pid: 7, start_ticks: 1 };
-        let usage = |mem_mib, calls_per_cpu_s| FamilyUsage {
-            process,
-            demand: 1.0,
-            age_s: 9.0,
-            mem_mib,
-            dirty_mib_s: 0.0,
-            calls_per_cpu_s,
-            peers: Vec::new(),
-        };
         let mut history = ProfileStore::load(file.clone());
-        (0..3).for_each(|_| history.record_run("sim", &usage(300.0, 20.0)));
+        (0..3).for_each(|_| history.record("sim", Run { cpu_s: 9.0, calls_per_cpu_s: 20.0, mem_mib: 300.0 }));
         history.save_if_due(PROFILE_SAVE_INTERVAL);
-        let read = || ProfileStore::load(file.clone()).predict_usage("sim", usage(1.0, 5000.0));
+        let read = || ProfileStore::load(file.clone()).profiles().predict("sim");
         let deadline = std::time::Instant::now() + Duration::from_secs(20);
-        while read().mem_mib < 300.0 && std::time::Instant::now() < deadline {
+        while read().is_none() && std::time::Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(5));
         }
-        assert_eq!((read().mem_mib, read().calls_per_cpu_s), (300.0, 20.0));
-        let unknown = history.predict_usage("other", usage(1.0, 5000.0));
-        assert_eq!((unknown.mem_mib, unknown.calls_per_cpu_s), (1.0, 5000.0));
+        assert_eq!(read().map(|usage| (usage.mem_mib, usage.calls_per_cpu_s)), Some((300.0, 20.0)));
+        assert_eq!(history.profiles().predict("other"), None);
     }
 }

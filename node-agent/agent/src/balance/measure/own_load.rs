@@ -30,7 +30,7 @@ pub(crate) struct OwnLoad {
     cgroup_limit_and_usage: Option<(u64, u64)>,
     measured_at: Option<Duration>,
     pressure_meter: MemoryPressureMeter,
-    pub(crate) pressure: MemoryPressure,
+    pressure: MemoryPressure,
 }
 
 impl OwnLoad {
@@ -101,6 +101,10 @@ impl OwnLoad {
         {
             (sample.mem_total_bytes, sample.mem_used_bytes) = memory;
         }
+    }
+
+    pub(crate) fn pressure(&self) -> MemoryPressure {
+        self.pressure
     }
 
     /// Returns the number of hardware threads.

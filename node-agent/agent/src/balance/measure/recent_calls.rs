@@ -1,14 +1,7 @@
 //! Measures the calls of a process in its latest period of computation, without smoothing. A worker's startup says
 //! nothing about its tasks, and neither does a sample in which it hardly ran.
 
-/// System calls per CPU-second.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct CallRates {
-    /// Calls that would be forwarded home.
-    pub(crate) calls_per_cpu_s: f64,
-    /// The write calls among them.
-    pub(crate) writes_per_cpu_s: f64,
-}
+use policy::balance::payback::CallRates;
 
 /// Sums samples until they cover [`PERIOD_CPU_MIN_S`].
 #[derive(Debug, Default)]

@@ -1,13 +1,10 @@
-//! Decides which family migrates where: its source proposes, its home chooses, and the target reserves capacity.
+//! Agrees on a migration: its source proposes, its home chooses, and the target reserves capacity.
 
-pub(super) mod explain;
+pub(super) mod arrivals;
+pub(super) mod departures;
 pub(super) mod home_cost;
-pub(super) mod home_shared;
-pub(super) mod negotiation;
-mod new_programs;
 pub(super) mod outcome;
-mod payback;
 pub(super) mod sharers;
-mod source;
-mod split;
-pub(super) mod target;
+
+/// Timeout for an incoming family's guest warden to appear, and for an outgoing family to start migrating.
+const MIGRATION_START_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use machine::procfs;
+use policy::balance::payback::CallRates;
 use policy::balance::role::{
     BUSY_DEMAND_MIN, Descendants, LOADING_CPU_S_MAX, Observation, Role, RoleTracker,
 };
@@ -17,7 +18,7 @@ use super::counters::{
     FamilyActivity, FamilyCounters, IoCalls, SchedStats, WHOLE_PROCESS_KEY_FLAG, ns_to_seconds,
     read_code_kib, read_counters,
 };
-use super::recent_calls::{CallRates, RecentCalls};
+use super::recent_calls::RecentCalls;
 
 /// Measured resource usage of one family.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

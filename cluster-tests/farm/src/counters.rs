@@ -1,17 +1,19 @@
-//! Replays the recorded behaviour of a real program on four equal nodes of one core, and lists the processes that leave home.
+//! Replays the kernel's counters of a real program on four equal nodes of one core, and lists the processes that leave home.
 //!
-//! `record.py` makes the recordings. Each process behaves as recorded wherever it runs, so a replay shows the policy's
-//! decisions, but not the time that they save.
+//! Unlike a [replay of decisions](super::replay), this covers the recognition of roles, which needs every sample. The
+//! counters are totals, read four times a second while the program ran on one core. A process whose counters are unchanged
+//! is left out, and its last row has no memory. Each process behaves as recorded wherever it runs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use policy::balance::contention::Contention;
-use policy::balance::migration::{self, RankingContext};
-use policy::balance::migration_history::MigrationHistory;
-use policy::balance::payback::{self, CandidateUsage};
+use policy::balance::distance::RttEstimates;
+use policy::balance::facts::{AtHome, Facts, Resident, Surroundings};
+use policy::balance::memory_relief::MemoryPressure;
+use policy::balance::payback::{self, CallRates};
 use policy::balance::role::{BUSY_DEMAND_MIN, Descendants, Observation, Role, RoleTracker};
-use policy::balance::{Affinity, NodeLoad, NodeNumber, Tunables, UniformRtt};
+use policy::balance::{NodeLoad, NodeNumber, Tunables, decide};
 
 /// The counters of one process at one time.
 #[derive(Clone, Copy, Debug, Default)]
@@ -84,8 +86,7 @@ struct Process<'a> {
     last: Row<'a>,
     node: NodeNumber,
     demand: f64,
-    calls_per_cpu_s: f64,
-    writes_per_cpu_s: f64,
+    calls: Option<CallRates>,
     role: Role,
     role_tracker: RoleTracker,
     contention: Contention,
@@ -131,38 +132,30 @@ impl<'a> Replay<'a> {
     }
 
     fn choose_target(&self, process: &Process<'_>) -> Option<NodeNumber> {
-        let Process { last, demand, calls_per_cpu_s, .. } = *process;
-        let (tunables, home, mem_mib) = (Tunables::default(), self.load(HOME), last.memory_mib.into());
-        let usage = CandidateUsage {
-            cpu_used_s: last.cpu_s,
-            cpu_demanded_s: last.runnable_s,
-            mem_mib,
-            calls_per_cpu_s,
-            writes_per_cpu_s: process.writes_per_cpu_s,
-        };
-        let candidate = migration::Process {
-            id: 0,
+        let Process { last, demand, calls, role, contention, node: HOME, .. } = *process else { return None };
+        let tunables = Tunables::default();
+        let (cpu_used_s, cpu_demanded_s) = (last.cpu_s, last.runnable_s);
+        let resident = Resident {
+            home: HOME,
             demand,
-            // Agents place younger processes by a rule that needs no minimum age.
-            cpu_age_s: last.cpu_s.max(tunables.cpu_used_min_s),
-            mem_mib,
-            dirty_mib_s: 0.0,
-            affinity: Affinity { home: HOME, calls_per_cpu_s, peers: &[] },
-            history: &MigrationHistory::default(),
-            movable: process.node == HOME
-                && process.role.may_leave(demand)
-                && payback::repays_migration_cost(&usage, &[], &tunables),
-            has_node_to_itself: process.contention.has_node_to_itself(demand, &home, self.now),
+            age_s: payback::age_s(cpu_used_s, cpu_demanded_s, &tunables),
+            mem_mib: last.memory_mib.into(),
+            calls_per_cpu_s: calls.map_or(0.0, |calls| calls.calls_per_cpu_s),
+            contention,
+            at_home: Some(AtHome { role, cpu_used_s, cpu_demanded_s, recent: calls, ..AtHome::default() }),
+            ..Resident::default()
         };
-        let context = RankingContext {
-            target_loads: &[1, 2, 3].map(|number| self.load(NodeNumber(number))),
-            home_and_peer_loads: &[],
-            distance: &UniformRtt(200e-6),
+        let home = Surroundings {
             now: self.now,
-            benefit_min_s: tunables.benefit_min_s,
-            tunables: &tunables,
+            load: self.load(HOME),
+            pressure: MemoryPressure::default(),
+            targets: [1, 2, 3].map(|number| self.load(NodeNumber(number))).into(),
+            homes_and_peers: Vec::new(),
+            distance: RttEstimates::new(HOME, 200e-6),
+            migrations_per_s: 0.0,
+            seed: last.process.into(),
         };
-        Some(migration::rank(&home, &[candidate], &context).first()?.target.node)
+        decide(Facts::Here(&resident, &home), &[], &tunables).target()
     }
 }
 
@@ -182,8 +175,10 @@ impl<'a> Process<'a> {
         });
         self.demand = self.role.counted_demand(demand, ran_s / elapsed_s);
         if ran_s > 0.0 {
-            self.calls_per_cpu_s = (row.reads + row.writes - last.reads - last.writes) / ran_s;
-            self.writes_per_cpu_s = (row.writes - last.writes) / ran_s;
+            self.calls = Some(CallRates {
+                calls_per_cpu_s: (row.reads + row.writes - last.reads - last.writes) / ran_s,
+                writes_per_cpu_s: (row.writes - last.writes) / ran_s,
+            });
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Checks the policy's decisions for the recorded behaviour of real programs.
+//! Checks the policy's decisions for the recorded counters of real programs.
 
 use std::collections::BTreeSet;
 
-use farm::replay::{Row, departures, parse};
+use farm::counters::{Row, departures, parse};
 
 fn recording(name: &str) -> String {
-    std::fs::read_to_string(format!("{}/recordings/{name}.csv", env!("CARGO_MANIFEST_DIR")))
+    std::fs::read_to_string(format!("{}/recordings/counters/{name}.csv", env!("CARGO_MANIFEST_DIR")))
         .expect("the recording must exist")
 }
 

@@ -1,25 +1,29 @@
 //! Round-trip times between cluster members, as measured from this node.
 
-use policy::balance::{NodeNumber, NodeRtt};
+use serde::{Deserialize, Serialize};
+
+use super::{NodeNumber, NodeRtt};
 
 /// Round-trip times to the other members, updated once a second. The time between two other nodes is unknown, and is
 /// assumed to be the mean of the measured ones.
 ///
 /// A busy node replies late, which says nothing about the network, so the minimum of the last few minutes is used.
-#[derive(Clone, Debug)]
-pub(crate) struct RttEstimates {
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RttEstimates {
     me: NodeNumber,
     rtts_from_here_s: Vec<(NodeNumber, f64)>,
     mean_rtt_s: f64,
 }
 
 impl RttEstimates {
-    pub(crate) fn new(me: NodeNumber) -> RttEstimates {
-        RttEstimates { me, rtts_from_here_s: Vec::new(), mean_rtt_s: 0.0 }
+    /// Creates the estimates of the node `me`, which assumes `rtt_s` until its first update.
+    #[must_use]
+    pub fn new(me: NodeNumber, rtt_s: f64) -> RttEstimates {
+        RttEstimates { me, rtts_from_here_s: Vec::new(), mean_rtt_s: rtt_s }
     }
 
     /// Records the latest round-trip times, in seconds. Nodes that are not listed are forgotten.
-    pub(crate) fn update(&mut self, measured_s: impl Iterator<Item = (NodeNumber, f64)>) {
+    pub fn update(&mut self, measured_s: impl Iterator<Item = (NodeNumber, f64)>) {
         let shortest = |(node, rtt_s): (NodeNumber, f64)| {
             let previous = self.rtts_from_here_s.iter().find(|(previous, _)| *previous == node);
             (node, previous.map_or(rtt_s, |(_, previous_s)| rtt_s.min(previous_s * RTT_GROWTH_PER_S_MAX)))
@@ -31,7 +35,7 @@ impl RttEstimates {
     }
 
     /// Returns the round-trip time to the nearest other node, in seconds.
-    pub(crate) fn nearest_rtt_s(&self) -> f64 {
+    pub fn nearest_rtt_s(&self) -> f64 {
         self.rtts_from_here_s.iter().map(|(_, rtt_s)| *rtt_s).reduce(f64::min).unwrap_or(0.0)
     }
 }
@@ -55,7 +59,7 @@ mod tests {
 
     #[test]
     fn rtt_ignores_spikes_but_follows_lasting_changes() {
-        let (mut round_trips, node) = (RttEstimates::new(NodeNumber(1)), NodeNumber(7));
+        let (mut round_trips, node) = (RttEstimates::new(NodeNumber(1), 0.0), NodeNumber(7));
         round_trips.update([(node, 0.001)].into_iter());
         round_trips.update([(node, 3.0)].into_iter());
         assert!(round_trips.rtts_from_here_s[0].1 < 0.0011);
