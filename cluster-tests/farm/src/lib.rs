@@ -26,6 +26,7 @@ pub mod outcome;
 pub mod place;
 pub mod plot;
 pub mod policy;
+pub mod replay;
 pub mod run;
 pub mod workload;
 pub mod world;

@@ -6,6 +6,8 @@ use test_tier::{is_endurance, is_full};
 
 #[path = "farm/recorded_counters.rs"]
 mod recorded_counters;
+#[path = "farm/recorded_decisions.rs"]
+mod recorded_decisions;
 
 /// Returns the reference workload of 256 nodes, cut to its first `short_s` seconds unless this is a full run.
 fn reference(short_s: f64) -> Scenario {

@@ -14,7 +14,7 @@ from itertools import cycle
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from . import cgroup, install, plot, table
+from . import cgroup, install, plot, recording, table
 from .cluster import NODES
 from .measure import WORK_PREFIX, ManagedRun, Runner, Settings
 from .system import REPOSITORY, BenchmarkError
@@ -40,6 +40,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--delay", type=float, default=0, metavar="MS", help="lengthen the round trips to home")
     add("--check", action="store_true", help="use the check mode of the file cache")
     add("--recovery-cost", action="store_true", help="repeat each run with --no-recovery")
+    add("--record", action="store_true", help="record the balancer's decisions instead of measuring")
     add("--cores", type=float, default=0.4, metavar="N", help="CPU quota of each node (0.4)")
     add("--binary", type=path, metavar="FILE", help="measure this homing instead of building one")
     add("--python-env", type=path, metavar="DIR", help="use this environment, without installing")
@@ -111,6 +112,15 @@ def measure(workload: Workload, settings: Settings, args: argparse.Namespace) ->
         return table.Row(workload.name, [measure_round(runner, args, logs / str(n)) for n in numbers])
 
 
+def record(workload: Workload, settings: Settings, args: argparse.Namespace) -> None:
+    with TemporaryDirectory(prefix=WORK_PREFIX) as work:
+        logs = (args.logs or Path(work, "logs")) / workload.name
+        runner = Runner(workload, settings, Path(work))
+        runner.prepare(logs / "prepare")
+        runner.record(recording.DURATION_MAX_S, logs / "recorded")
+        print(f"{workload.name:15} {recording.save(workload.name, logs / 'recorded')} decisions", flush=True)
+
+
 def exit_with_cleanup(number: int, _frame: object) -> None:
     # timeout(1) sends its signal twice, and the second must not interrupt the cleanup.
     signal.signal(number, signal.SIG_IGN)
@@ -129,8 +139,12 @@ def main() -> int:
         settings = set_up(args, workloads, Path(scratch))
         version, load = 2 if cgroup.IS_V2 else 1, os.getloadavg()[0]
         print(f"{NODES} nodes of {args.cores} cores, cgroup v{version}, load at the start {load:.1f}")
-        print(table.HEADER, flush=True)
         with cgroup.own_priority(), cgroup.cores_awake(settings.tools.awake):
+            if args.record:
+                for workload in workloads:
+                    record(workload, settings, args)
+                return 0
+            print(table.HEADER, flush=True)
             for workload in workloads:
                 try:
                     rows.append(measure(workload, settings, args))

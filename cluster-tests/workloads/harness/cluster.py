@@ -54,16 +54,16 @@ class Cluster(ExitStack):
             self.enter_context(self._delay_line(guest, max(0, nominal_us - excess_us)))
         return self._round_trip_us() - direct_us
 
-    def start_agents(self, cores: float, is_balancing: bool, logs: Path) -> None:
+    def start_agents(self, cores: float, is_balancing: bool, logs: Path, is_recording: bool = False) -> None:
         home = self.home
         flags = ["--no-config", "--speed", "1", "--cpus", str(cores)]
         flags += [] if is_balancing else ["--no-balance"]
         token = home.shell(f"homing init --listen {home.address} --uses {NODES} 2>&1").split()[-1]
-        home.start_agent(flags, logs)
+        home.start_agent(flags, logs, is_recording)
         self._wait_for_nodes(1)
         for count, guest in enumerate(self.guests, 2):
             guest.shell(f"homing join {home.address} {token} --listen {guest.address}")
-            guest.start_agent(flags, logs)
+            guest.start_agent(flags, logs, is_recording)
             self._wait_for_nodes(count)
         time.sleep(GOSSIP_S)
         for guest in self.guests:

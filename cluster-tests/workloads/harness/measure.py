@@ -139,6 +139,17 @@ class Runner:
             gain = _save_logs_and_read_gain(cluster, meter.started_unix_s, logs)
         return ManagedRun(verdict, elapsed_s, cpu_s, overhead_s, received_bytes, gain, added_delay_us)
 
+    def record(self, duration_max_s: float, logs: Path) -> None:
+        """Leaves the decisions of each agent in `logs`. The run ends with its nodes if it takes too long."""
+        self._copy_input()
+        with self._cluster(logs) as cluster:
+            cluster.add_guests()
+            cluster.start_agents(self._settings.cores, True, logs, is_recording=True)
+            throttle = HomeThrottle(cluster.home, self._settings.cores)
+            script = 'eval "homing run $run_flags -- $command"'
+            status = self._execute(cluster.home, script, logs, throttle.adjust, duration_max_s)
+            _require_success(status or 0, logs)
+
     def with_and_without_balancing(self, native: NativeRun, logs: Path) -> tuple[ManagedRun, ManagedRun]:
         """Uses two clusters at once, because a machine's speed can drift by more than 5 % between runs."""
         with TemporaryDirectory(prefix=WORK_PREFIX) as work, ThreadPoolExecutor(1) as thread:

@@ -56,9 +56,11 @@ class Node:
         """Runs a script as root, outside the node's quota."""
         return output_of([*self._enter, "sh", "-ec", script], ROOT_ENV)
 
-    def start_agent(self, flags: Command, logs: Path) -> None:
+    def start_agent(self, flags: Command, logs: Path, is_recording: bool) -> None:
         command = [*self.group.child("system").launcher(), *self._enter, "homing", "agent", *flags]
         env = ROOT_ENV | {name: value for name, value in os.environ.items() if name == "HOMING_LOG"}
+        if is_recording:
+            env["HOMING_DECISIONS"] = str(logs / f"{self.name}.decisions")
         with open(logs / f"{self.name}.log", "w") as log:
             subprocess.Popen(command, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
