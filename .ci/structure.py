@@ -9,6 +9,7 @@ from pathlib import Path
 
 AGENT = Path("node-agent/agent/src")
 WARDENS = Path("ipc-home/wardens/src")
+FORWARDING = Path("ipc-home/src")
 ARCHITECTURE = Path("docs/internals/architecture.md")
 PRODUCT = [Path(name) for name in ("transport", "migration", "ipc-home", "node-agent", "tui")]
 RELEASED_TEXTS = Path("migration/machine/src/reason/released.rs")
@@ -82,7 +83,8 @@ def check_text_matching() -> Iterator[str]:
 
 
 def main() -> int:
-    faults = [*check_layers(), *check_objects(AGENT), *check_objects(WARDENS), *check_text_matching()]
+    objects = [fault for root in (AGENT, WARDENS, FORWARDING) for fault in check_objects(root)]
+    faults = [*check_layers(), *objects, *check_text_matching()]
     for fault in faults:
         print(fault, file=sys.stderr)
     return 1 if faults else 0

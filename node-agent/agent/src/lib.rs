@@ -5,7 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod access;
-pub mod balance;
+mod balance;
 mod bounds;
 mod clients;
 mod clock;
@@ -29,7 +29,6 @@ mod peers;
 mod ports;
 mod programs;
 mod report;
-mod run_report;
 mod saved;
 mod shutdown;
 mod start;

@@ -88,7 +88,9 @@ impl PlacementQuery {
         );
         obstacles.extend(supervisor.self_test.get().outgoing.filter(|_| at == home));
         let family = programs.families.by_home_pid(pid);
-        let failure = last_failure.map(|failure| format!("its last migration failed: {failure}"));
+        let failure = last_failure.map(|failure| ("failed", format!("its last migration failed: {failure}")));
+        let stay = stay_reason.and_then(|reason| Some((reason.code(), describe_stay(reason)?)));
+        let (stay_code, stays_home) = stay.or(failure).unzip();
         let mut report = WhyReport {
             pid,
             command: process.comm.clone(),
@@ -100,7 +102,8 @@ impl PlacementQuery {
             refused_calls: family.map(|family| family.status.refused_calls.clone()).unwrap_or_default(),
             memory_bytes: None,
             shared_memory,
-            stays_home: stay_reason.and_then(describe_stay).or(failure),
+            stays_home,
+            stay_code: stay_code.or(stay_reason.map(StayReason::code)).map(str::to_owned),
             forwarded_calls: family.map_or(0, |family| family.status.calls),
             cached_calls: family.map_or(0, |family| family.status.cached_calls),
             file_cache_off: family

@@ -301,6 +301,7 @@ mod tests {
             file_cache_off: None,
             recovery: None,
             stays_home: None,
+            stay_code: None,
         };
         assert_eq!(
             format_why_report(&report, None),

@@ -377,6 +377,7 @@ fn messages_of_users_and_answers_to_them() {
             file_cache_off: None,
             recovery: None,
             stays_home: None,
+            stay_code: None,
             shared_memory: Some(protocol::api::SharedMemoryReport {
                 state: protocol::api::SharedMemoryState::Away,
                 cooldown_s: None,

@@ -43,7 +43,7 @@ use survey::Survey;
 
 pub(super) use context::Context;
 pub(super) use negotiate::outcome::is_superseded;
-pub(super) use queries::{Explanation, RunConditions};
+pub(super) use queries::Explanation;
 
 pub(super) mod adopt;
 mod context;

@@ -1,11 +1,10 @@
 //! Answers the questions of users and of run reports about load.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::BTreeMap;
 
 use cluster::membership::node_number;
 use policy::balance::facts::SharedMemory;
 use policy::balance::placement::{self, Program};
-use policy::balance::role::Role;
 use policy::balance::{Affinity, NodeLoad, NodeNumber, Random, StayReason, migration};
 use protocol::api::runs::UsableCores;
 use protocol::api::{Gain, SharedMemoryReport};
@@ -18,6 +17,7 @@ use transport::ProcessId;
 use super::survey::Survey;
 use super::{adopt, to_mib};
 use crate::access::Caller;
+use crate::programs::run_report::{ProcessLoad, RunConditions};
 
 /// The balancer's part of the answer to `homing why`.
 pub(crate) struct Explanation {
@@ -27,30 +27,6 @@ pub(crate) struct Explanation {
     pub(crate) stay_reason: Option<StayReason>,
     /// Why its last migration from home failed, if no inspection would show that.
     pub(crate) last_failure: Option<String>,
-}
-
-/// The state of the cluster against which runs are judged.
-#[derive(Debug, Default)]
-pub(crate) struct RunConditions {
-    pub(crate) is_balancing: bool,
-    /// Home's hardware threads, or its CPU quota.
-    pub(crate) home_cores: f64,
-    /// The free cores of each node that would accept a process of this home.
-    pub(crate) free_guest_cores: BTreeMap<String, u32>,
-    /// The speed of each other node's cores, relative to home's.
-    pub(crate) speeds: HashMap<String, f64>,
-    /// The load of this home's processes that run here, by PID. One process stands for a group of sharers.
-    pub(crate) loads: HashMap<u32, ProcessLoad>,
-    /// The processes that migrate only together with others.
-    pub(crate) grouped_pids: HashSet<u32>,
-}
-
-/// The balancer's view of a process at home.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ProcessLoad {
-    pub(crate) demand: f64,
-    pub(crate) role: Role,
-    pub(crate) stay_reason: Option<StayReason>,
 }
 
 impl Survey<'_> {

@@ -167,9 +167,10 @@ impl Agent {
             // Short workers often end during their migration, which is no failure.
             return self.balancer.cancel_departure(process, self.started_at.elapsed());
         };
-        if let Some(reading) = self.programs.managed.last_reading(pid).filter(|_| !is_superseded(failure)) {
-            let (failed, reason) =
-                (reading.process.clone(), failure.why.first().cloned().unwrap_or_default());
+        if let Some(reading) = self.programs.managed.last_reading(pid)
+            && let Some(reason) = failure.reason().filter(|_| !is_superseded(failure))
+        {
+            let failed = reading.process.clone();
             self.programs.report_failed_migration(&failed, &reason);
             if refused_by.is_none() && matches!(failure.code, ExitCode::Refused | ExitCode::NotAllowed) {
                 self.programs.inspector.record_migration_refusal(failed, reason);

@@ -18,7 +18,7 @@ use crate::jobs::{OutputPosition, SignalOrder};
 use crate::mover::Refusal;
 use crate::peers::peer_warden_ip;
 use crate::peers::users::answer_user_names;
-use crate::run_report::guest_times;
+use crate::programs::run_report::guest_times;
 use crate::supervisor::tasks::start_guest_warden;
 
 impl Agent {

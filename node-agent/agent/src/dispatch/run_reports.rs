@@ -6,7 +6,7 @@ use protocol::api::Response;
 use super::Agent;
 use crate::access::Caller;
 use crate::event::{EndedRun, Event, GuestTimes, ReplySender, send_response};
-use crate::run_report::guest_times;
+use crate::programs::run_report::guest_times;
 
 impl Agent {
     pub(super) fn sample_runs(&mut self) {

@@ -59,7 +59,9 @@ impl ProcessRegistry {
         let mut lines = command_lines(&processes, caller);
         let details = processes.into_iter().map(|process| PrivateDetails {
             process: ProcessRef { home: self.supervisor.node_name.clone(), pid: process.pid },
-            obstacle: self.migration_obstacle(process.pid).as_deref().map(truncate_command),
+            obstacle: self
+                .migration_obstacle(process.pid)
+                .map(|reason| truncate_command(&reason.to_string())),
             command: lines.remove(&process.pid).unwrap_or(process.comm),
         });
         details.collect()

@@ -210,7 +210,12 @@ fn assess_mobility(programs: &ProcessRegistry, pids: &[u32], balancing_enabled: 
     for ProcReading { process, .. } in readings.filter(|reading| reading.busy_polls >= CPU_BOUND_POLLS_MIN) {
         let pinned = || programs.is_process_pinned(process.pid).then(|| "it is pinned".to_owned());
         let balancing_off = || (!balancing_enabled).then(|| "load balancing is off on its home".to_owned());
-        match programs.migration_obstacle(process.pid).or_else(pinned).or_else(balancing_off) {
+        match programs
+            .migration_obstacle(process.pid)
+            .map(String::from)
+            .or_else(pinned)
+            .or_else(balancing_off)
+        {
             Some(obstacle) => reason = Some(format!("{}: {obstacle}", process.comm)),
             None => {
                 return (procfs::process_age(process.start_ticks)? >= MOVABLE_PROCESS_AGE_MIN)

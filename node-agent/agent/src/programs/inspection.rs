@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use machine::procfs::{self, Process, ProcessMemory};
+use machine::reason::{Reason, ReasonCode};
 use migration::leave::obstacles;
 use migration::leave::sharers::{self, HOME_SHARED_PAGES_MAX, WritableSharedMemory};
 use migration::travel::layout::{self, InspectedAt};
@@ -32,7 +33,7 @@ struct ProcessInspection {
     /// Snapshot of the process from the start of this search for migration obstacles.
     process: Process,
     inspected_at: Instant,
-    obstacle: Option<String>,
+    obstacle: Option<Reason>,
     shared_memory: WritableSharedMemory,
     memory: ProcessMemory,
     is_outdated: bool,
@@ -42,7 +43,7 @@ struct ProcessInspection {
 struct MigrationRefusal {
     process: Process,
     at: Instant,
-    reason: String,
+    reason: Reason,
 }
 
 impl ProcessInspector {
@@ -107,13 +108,13 @@ impl ProcessInspector {
     }
 
     /// Records that a migration was refused because of a property of the process itself.
-    pub(crate) fn record_migration_refusal(&mut self, process: Process, reason: String) {
+    pub(crate) fn record_migration_refusal(&mut self, process: Process, reason: Reason) {
         self.refusals.insert(process.pid, MigrationRefusal { process, at: Instant::now(), reason });
     }
 
     /// Returns why a process cannot leave home, if that is known. `is_home_warden` identifies the tracers that do not
     /// prevent a migration.
-    pub(crate) fn obstacle(&self, pid: u32, is_home_warden: impl Fn(u32) -> bool) -> Option<String> {
+    pub(crate) fn obstacle(&self, pid: u32, is_home_warden: impl Fn(u32) -> bool) -> Option<Reason> {
         let inspection = self.inspections.get(&pid);
         // Reread the tracer: a home warden stays attached for a moment after its process has come home.
         if inspection.is_some_and(|inspection| inspection.process.tracer != 0)
@@ -121,7 +122,7 @@ impl ProcessInspector {
             && tracer != 0
             && !is_home_warden(tracer)
         {
-            return Some(format!("it is traced by process {tracer}"));
+            return Some(ReasonCode::Traced.because(format!("it is traced by process {tracer}")));
         }
         let inspected = inspection.and_then(|inspection| inspection.obstacle.clone());
         inspected.or_else(|| Some(self.refusals.get(&pid)?.reason.clone()))
@@ -195,7 +196,7 @@ fn inspect(process: Process) -> ProcessInspection {
     ProcessInspection {
         process,
         inspected_at: Instant::now(),
-        obstacle: obstacle.map(|obstacle| Text::from(String::from(obstacle)).into()),
+        obstacle: obstacle.map(|obstacle| obstacle.map(|text| Text::from(text).into())),
         shared_memory: sharers::writable_shared_memory(pid).unwrap_or_default(),
         memory: ProcessMemory::measure(pid).unwrap_or_default(),
         is_outdated: false,

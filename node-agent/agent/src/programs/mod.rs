@@ -10,6 +10,7 @@ use machine::away_task::AwayMark;
 use machine::config::ConfigError;
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::{self, Process};
+use machine::reason::{Reason, ReasonCode};
 use machine::runs::RUNS_DIR_NAME;
 use machine::shares::Quotas;
 use ports::users::is_human_uid;
@@ -21,7 +22,6 @@ use wardens::cooldown::ActiveCooldown;
 use crate::access::{self, Caller};
 use crate::log::EventSubject;
 use crate::peers::Peers;
-use crate::run_report::ObservedRuns;
 use crate::supervisor::WardenSupervisor;
 use away_usage::{AwayUsageLedger, GuestUsageMeter};
 use descendants::ProcScanner;
@@ -30,6 +30,7 @@ use holds::Holds;
 use inspection::ProcessInspector;
 use managed::ManagedProcesses;
 use restores::Restores;
+use run_report::ObservedRuns;
 use runs::Runs;
 use temporary_files::TemporaryFiles;
 
@@ -50,6 +51,7 @@ pub(super) mod memory_credit;
 mod pins;
 mod requests;
 mod restores;
+pub(super) mod run_report;
 pub(super) mod runs;
 mod splitting;
 pub(super) mod temporary_files;
@@ -146,15 +148,16 @@ impl ProcessRegistry {
     }
 
     /// Returns why a managed process cannot leave its home, if that is known.
-    pub(super) fn migration_obstacle(&self, pid: u32) -> Option<String> {
+    pub(super) fn migration_obstacle(&self, pid: u32) -> Option<Reason> {
         let process = &self.managed.last_reading(pid)?.process;
         let hidden = || process.hidden_privileges(|| self.is_users_own(process));
         let privilege = process.extra_privileges().or_else(hidden).filter(|_| !self.supervisor.allow_root);
         let inspected = || self.inspector.obstacle(pid, |tracer| self.families.is_home_warden(tracer));
-        let of_node = || self.supervisor.self_test.get().outgoing.map(|reason| reason.text);
+        let of_node =
+            || self.supervisor.self_test.get().outgoing.map(|reason| reason.code.because(reason.text));
         let obstacle = privilege
-            .map(str::to_owned)
-            .or_else(|| self.device_obstacle(pid))
+            .map(|text| ReasonCode::Privileges.because(text))
+            .or_else(|| self.device_obstacle(pid).map(|text| ReasonCode::Devices.because(text)))
             .or_else(of_node)
             .or_else(inspected);
         obstacle.filter(|_| self.families.by_home_pid(pid).is_none())

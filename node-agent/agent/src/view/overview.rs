@@ -77,7 +77,7 @@ impl ProcessRegistry {
         ProcessDetails {
             parent: parent.filter(|parent| managed.get(*parent).is_some()),
             job: self.attempt_of(pid).map(|attempt| attempt.label.clone()),
-            obstacle: self.migration_obstacle(pid),
+            obstacle: self.migration_obstacle(pid).map(String::from),
             pinned: self.is_process_pinned(pid),
             run: self.outlook_of_run(pid),
         }

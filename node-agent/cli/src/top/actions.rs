@@ -208,6 +208,7 @@ mod tests {
             file_cache_off: None,
             recovery: None,
             stays_home: None,
+            stay_code: None,
             memory_bytes: None,
         };
         let ranked = |report: &WhyReport| -> Vec<String> {

@@ -119,6 +119,10 @@ pub struct WhyReport {
     /// The coverage of a process that is away, as a sentence; `None` if recovery is off.
     #[serde(default, with = "transport::wire::added")]
     pub recovery: Option<String>,
+    /// Why load balancing keeps the process at home, as a stable keyword such as `coordinator`, `no_gain` or `failed`. It
+    /// is also set where `stays_home` has no text.
+    #[serde(default, with = "transport::wire::added")]
+    pub stay_code: Option<String>,
 }
 
 /// The writable memory that a process shares with others, and the cost of leaving it at home.

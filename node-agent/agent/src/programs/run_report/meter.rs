@@ -9,8 +9,8 @@ use std::time::Duration;
 use cluster::queue::{GainBasis, RunObstacle};
 use protocol::api::runs::RunReport;
 
+use super::RunConditions;
 use super::coverage::CoverageMeter;
-use crate::balance::RunConditions;
 
 /// The observations of one run so far.
 #[derive(Clone, Debug, Default)]

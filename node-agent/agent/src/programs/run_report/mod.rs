@@ -1,18 +1,20 @@
 //! Observes runs and jobs once a second, to report at their end what they have gained from the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use cluster::State as ClusterState;
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
 use machine::procfs::Process;
+use machine::reason::Reason;
+use policy::balance::StayReason;
+use policy::balance::role::Role;
 use protocol::api::Response;
 use protocol::view::{EventKind, EventLevel, RunOutlook};
 use transport::ProcessId;
 
 use crate::access::Caller;
-use crate::balance::RunConditions;
 use crate::event::EndedRun;
 use crate::log::LogEntry;
 use crate::peers::Peers;
@@ -26,6 +28,30 @@ pub(crate) mod guest_times;
 mod meter;
 mod obstacle;
 mod sample;
+
+/// The state of the cluster against which runs are judged.
+#[derive(Debug, Default)]
+pub(crate) struct RunConditions {
+    pub(crate) is_balancing: bool,
+    /// Home's hardware threads, or its CPU quota.
+    pub(crate) home_cores: f64,
+    /// The free cores of each node that would accept a process of this home.
+    pub(crate) free_guest_cores: BTreeMap<String, u32>,
+    /// The speed of each other node's cores, relative to home's.
+    pub(crate) speeds: HashMap<String, f64>,
+    /// The load of this home's processes that run here, by PID. One process stands for a group of sharers.
+    pub(crate) loads: HashMap<u32, ProcessLoad>,
+    /// The processes that migrate only together with others.
+    pub(crate) grouped_pids: HashSet<u32>,
+}
+
+/// The balancer's view of a process at home.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ProcessLoad {
+    pub(crate) demand: f64,
+    pub(crate) role: Role,
+    pub(crate) stay_reason: Option<StayReason>,
+}
 
 /// The runs that this agent has observed since their start.
 #[derive(Debug, Default)]
@@ -47,7 +73,7 @@ struct FailedMigration {
     pid: u32,
     at: Instant,
     /// The name of the process, and the reason.
-    text: String,
+    reason: Reason,
 }
 
 impl ObservedRuns {
@@ -104,12 +130,12 @@ impl ProcessRegistry {
     }
 
     /// Records a failed migration for the reports of the process's runs.
-    pub(crate) fn report_failed_migration(&mut self, process: &Process, reason: &str) {
+    pub(crate) fn report_failed_migration(&mut self, process: &Process, reason: &Reason) {
         let Some(mark) = self.run_of(process.pid) else { return };
         for (mark, _) in self.runs.enclosing_runs(mark) {
             if let Some(run) = self.observed_runs.0.get_mut(&mark) {
-                let text = format!("{}: {reason}", process.comm);
-                run.last_failure = Some(FailedMigration { pid: process.pid, at: Instant::now(), text });
+                let reason = reason.clone().map(|text| format!("{}: {text}", process.comm));
+                run.last_failure = Some(FailedMigration { pid: process.pid, at: Instant::now(), reason });
             }
         }
     }
@@ -149,7 +175,7 @@ impl ProcessRegistry {
                         away_cores > 0.0
                             || failure.at.elapsed() > FAILURE_MEMORY && !readings.contains_key(&failure.pid)
                     });
-                    let failure = run.last_failure.as_ref().map(|failure| failure.text.clone());
+                    let failure = run.last_failure.as_ref().map(|failure| failure.reason.clone());
                     let sample = sampler.sample(run.started_at.elapsed(), away_cores, readings, failure);
                     run.meter.add_sample(sample, conditions);
                 }

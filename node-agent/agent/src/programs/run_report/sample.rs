@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use cluster::State as ClusterState;
 use machine::procfs::{self, Process};
+use machine::reason::Reason;
 use policy::balance::role::Role;
 use protocol::control::RecoveryStatus;
 use transport::ProcessId;
 
+use super::RunConditions;
 use super::meter::Sample;
 use super::obstacle::{BusyProcess, RunLoad};
-use crate::balance::RunConditions;
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
 use crate::programs::families::Family;
@@ -35,7 +36,7 @@ impl Sampler<'_> {
         age: Duration,
         away_cores: f64,
         readings: &Readings<'_>,
-        last_failure: Option<String>,
+        last_failure: Option<Reason>,
     ) -> Sample {
         let at_home = readings.iter().filter(|(pid, _)| self.programs.families.by_home_pid(**pid).is_none());
         let mut demands: Vec<_> =
@@ -117,7 +118,7 @@ impl Sampler<'_> {
             refusal: self
                 .programs
                 .migration_obstacle(pid)
-                .map(|reason| format!("{}: {reason}", process.comm)),
+                .map(|reason| reason.map(|text| format!("{}: {text}", process.comm))),
         }
     }
 }

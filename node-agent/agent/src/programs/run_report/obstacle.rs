@@ -1,9 +1,10 @@
 //! Decides what limits a run at one instant.
 
 use cluster::queue::RunObstacle;
+use machine::reason::{Reason, ReasonCode};
 use policy::balance::StayReason;
 
-use crate::balance::RunConditions;
+use super::RunConditions;
 
 /// The load of a run and the cores that are open to it.
 #[derive(Debug, Default)]
@@ -21,7 +22,7 @@ pub(super) struct RunLoad {
     pub(super) call_wait: f64,
     pub(super) has_free_guest_core: bool,
     /// Why a recent migration has failed, after the name of its process.
-    pub(super) last_failure: Option<String>,
+    pub(super) last_failure: Option<Reason>,
 }
 
 /// A process that computes at home.
@@ -34,7 +35,7 @@ pub(super) struct BusyProcess {
     pub(super) is_pinned: bool,
     pub(super) is_grouped: bool,
     /// Why the process cannot migrate, after its name.
-    pub(super) refusal: Option<String>,
+    pub(super) refusal: Option<Reason>,
 }
 
 impl RunLoad {
@@ -46,12 +47,12 @@ impl RunLoad {
             None if !self.has_work_away => return None,
             _ if !conditions.is_balancing => RunObstacle::BalancingOff,
             Some(BusyProcess { refusal: Some(refusal), .. }) if is_crowded || !self.has_work_away => {
-                return Some((obstacle_of_refusal(&refusal), Some(refusal)));
+                return Some(obstacle_of_refusal(refusal));
             }
             _ if !self.has_free_guest_core && (self.has_work_away || self.has_process_away) => return None,
             Some(process) if process.is_pinned => RunObstacle::Pinned,
             _ if let Some(failure) = self.last_failure.clone().filter(|_| is_crowded) => {
-                return Some((obstacle_of_refusal(&failure), Some(failure)));
+                return Some(obstacle_of_refusal(failure));
             }
             Some(process) if process.is_grouped => RunObstacle::SharedMemory,
             Some(process) if process.demand > (1.0 + DEMAND_NOISE).max(self.home_demand * DOMINANT_SHARE) => {
@@ -74,13 +75,9 @@ impl RunLoad {
     }
 }
 
-/// Wardens send their reasons as text.
-fn obstacle_of_refusal(refusal: &str) -> RunObstacle {
-    if refusal.contains("writable memory shared with a file") {
-        RunObstacle::SharedFile
-    } else {
-        RunObstacle::CannotMigrate
-    }
+fn obstacle_of_refusal(refusal: Reason) -> (RunObstacle, Option<String>) {
+    let is_file = refusal.code == ReasonCode::SharedFile;
+    (if is_file { RunObstacle::SharedFile } else { RunObstacle::CannotMigrate }, Some(refusal.into()))
 }
 
 /// The demand that coordinators and sampling errors can add, in cores.
@@ -122,10 +119,13 @@ mod tests {
         assert_eq!(obstacle(|_, one| one.stay_reason = Some(StayReason::Loading)), Some(Loading));
         assert_eq!(obstacle(|_, one| one.stay_reason = Some(StayReason::ManyCalls)), Some(Calls));
         assert_eq!(obstacle(|_, one| one.is_pinned = true), Some(Pinned));
-        assert_eq!(obstacle(|_, one| one.refusal = Some("device memory".into())), Some(CannotMigrate));
+        assert_eq!(
+            obstacle(|_, one| one.refusal = Some(ReasonCode::Mapping.because("device memory"))),
+            Some(CannotMigrate)
+        );
         let after_failure = obstacle(|run, _| {
             run.has_free_guest_core = false;
-            run.last_failure = Some("sqlite3: writable memory shared with a file".into());
+            run.last_failure = Some(ReasonCode::SharedFile.because("sqlite3: any words"));
         });
         assert_eq!(after_failure, Some(SharedFile));
     }
