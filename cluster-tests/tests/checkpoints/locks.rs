@@ -154,6 +154,7 @@ pub(super) fn renamed() {
     for (index, (owner, mode, shared, named)) in [
         (User::Root, 1777, "site", "site/old"),
         (User::Root, 1777, "site/lab/all", "site/lab/all/old"),
+        (User::Root, 1777, "site/mount", "site/mount/old"),
         (User::Colleague, 1777, "theirs", "theirs/old"),
         (User::Colleague, 1733, "box", "box/*"),
     ]
@@ -163,6 +164,9 @@ pub(super) fn renamed() {
         let (name, results) = (format!("renamed-{index}"), format!("shm/{shared}/old/results"));
         let shell = Shell::on_disk(&lab, &name);
         run_as(owner, &shell, &format!("mkdir -p -m {mode} /dev/shm/{shared}"));
+        if shared.ends_with("mount") {
+            lab.node(1).run(&["mount", "-t", "tmpfs", "none", &format!("/dev/shm/{shared}")]).unwrap();
+        }
         shell.run(&format!("mkdir -p /dev/{results}"));
         wait_until_aged(&shell, &format!("/dev/{results}"));
         let other = suspend(User::Worker, &shell, "other", "echo 1 >/tmp/other; PAUSE; cat /tmp/other");
@@ -174,10 +178,32 @@ pub(super) fn renamed() {
         let shell = Shell::on_disk(&lab, &name);
         shell.stop();
         assert_eq!(finish(User::Worker, &shell, &other), "1");
-        let reason = format!("/dev/shm/{named} (it is gone, and was created or changed");
+        let why = if named.ends_with('*') {
+            "could not be searched"
+        } else {
+            "is gone, and was created or changed"
+        };
+        let reason = format!("/dev/shm/{named} (it {why}");
         assert_fails(&shell, &format!("homing resume {id}"), 6, &reason);
         assert_eq!(finish(User::Worker, &shell, &id), "none");
     }
+}
+
+/// A job has a file in a directory that is not its user's, and that a script creates at each boot.
+pub(super) fn in_a_recreated_directory() {
+    let mut lab = cluster(1, NO_BALANCING);
+    let create = |lab: &Lab| _ = lab.node(1).run(&["mkdir", "-p", "-m", "1777", "/tmp/site/all"]).unwrap();
+    create(&lab);
+    let shell = Shell::on_disk(&lab, "recreated");
+    wait_until_aged(&shell, "/tmp/site/all");
+    let id = suspend(User::Worker, &shell, "job", "f=/tmp/site/all/part; echo 1 >$f; PAUSE; cat $f");
+    shut_down(&lab);
+    reboot_with(&mut lab, create);
+    let shell = Shell::on_disk(&lab, "recreated");
+    shell.stop();
+    assert_fails(&shell, &format!("homing resume {id}"), 6, "/tmp/site/all (it is another user's directory");
+    shell.run("sh -c 'echo 1 >/tmp/site/all/part'");
+    assert_eq!(finish(User::Worker, &shell, &id), "1");
 }
 
 /// A name that one user has released, and another has taken, goes to the latter after a power cut.

@@ -27,6 +27,10 @@ pub enum GuessedFiles<'a> {
 pub(super) enum Obstacle {
     #[error("it now belongs to another user")]
     Foreign,
+    #[error("it is another user's directory, and has been created again without the files that it had")]
+    Emptied,
+    #[error("it could not be searched for a file that was moved or written during the suspension")]
+    Unsearched,
     #[error("its directory is gone")]
     NoDirectory,
     #[error("it was {0}, and is now another checkpoint's version")]
@@ -55,6 +59,8 @@ impl From<Obstacle> for io::Error {
     fn from(obstacle: Obstacle) -> io::Error {
         let advice = match obstacle {
             Obstacle::Foreign
+            | Obstacle::Emptied
+            | Obstacle::Unsearched
             | Obstacle::Partial
             | Obstacle::OtherPositions
             | Obstacle::Outdated

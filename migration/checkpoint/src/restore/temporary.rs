@@ -23,6 +23,7 @@ use super::RestoreError;
 use super::doubts::Obstacle;
 use super::files::file_error;
 use super::journal_file::{find_journal, open_journal};
+use crate::TEMPORARY_DIRECTORIES;
 use crate::description::{
     Boot, Description, Guess, Omission, Origin, SavedPath, TemporaryEntry, TemporaryItem,
 };
@@ -295,7 +296,13 @@ impl Journal {
         for (path, owner) in &tree.foreign_temporary {
             match fs::symlink_metadata(path.as_path()) {
                 Ok(found) if found.uid() == *owner => {
-                    _ = self.guesses.insert((tree.origin.started_unix_ms, path.clone()))
+                    self.guesses.insert((tree.origin.started_unix_ms, path.clone()));
+                    // The files in root's directories at the top are entries themselves.
+                    let is_top = |parent: &Path| TEMPORARY_DIRECTORIES.map(Path::new).contains(&parent);
+                    let has_entries = *owner == 0 && path.as_path().parent().is_some_and(is_top);
+                    if !is_this_boot && found.is_dir() && !has_entries && !is_from_an_earlier_boot(&found) {
+                        lacking.push((path.clone(), Obstacle::Emptied));
+                    }
                 }
                 _ if is_this_boot => {}
                 Ok(found) if is_own(&found) => {}
@@ -460,6 +467,10 @@ impl Journal {
 
     /// Returns whether the entry is not the one that the checkpoint has seen. Fails if it then cannot be restored.
     fn is_lost(&self, entry: &TemporaryEntry, origin: &Origin) -> Result<bool, Obstacle> {
+        // No file may stand in for this name, or another user could renew the hold with one.
+        if entry.omission == Omission::Later && entry.path.as_path().ends_with("*") {
+            return Err(Obstacle::Unsearched);
+        }
         match (fs::symlink_metadata(entry.path.as_path()), entry.omission()) {
             (Ok(found), _) if !is_own(&found) => Err(Obstacle::Foreign),
             (Ok(found), None) => Ok(self.created.contains_key(&entry.path)

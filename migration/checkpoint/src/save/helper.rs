@@ -111,11 +111,12 @@ pub fn write_update(
     output: &File,
     existed: Option<&File>,
     user: &Credentials,
+    search_deadline: Instant,
 ) -> io::Result<Writers> {
     let tree = read_as_user(checkpoint, output, existed, user)?.description;
     output.set_len(0)?;
     let mut entries = update::read_again(&tree)?;
-    entries.extend(later::list(&tree, &entries, TEMPORARY_DIRECTORIES.map(Path::new)));
+    entries.extend(later::list(&tree, &entries, TEMPORARY_DIRECTORIES.map(Path::new), search_deadline));
     if !update::are_same(&entries, &tree.temporary) {
         file::finish(output, 0, &file::encode(&entries).ok_or(io::ErrorKind::FileTooLarge)?)?;
     }

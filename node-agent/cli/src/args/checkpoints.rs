@@ -47,7 +47,14 @@ pub enum HelperTask {
     /// Save a job for its parent, which is connected to standard input
     Suspend(HelperUser),
     /// Write the present temporary files of the checkpoint on standard input to standard output, and their writers to standard error
-    Update(SuspendedTask),
+    Update {
+        /// How long it may search for files that have been moved, in milliseconds
+        #[arg(long)]
+        search_ms: u64,
+        /// The task
+        #[command(flatten)]
+        task: SuspendedTask,
+    },
     /// Create and keep the temporary files of the checkpoint on standard input, whose update is standard output
     Keep(SuspendedTask),
 }

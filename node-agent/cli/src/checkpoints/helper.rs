@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use checkpoint::caller::{Caller, Mounts};
 use checkpoint::file::CheckpointFile;
@@ -47,8 +47,12 @@ fn carry_out(common: &CommonArgs, task: HelperTask) -> io::Result<()> {
             let link = Link::from(io::stdin().as_fd().try_clone_to_owned()?);
             helper::serve(&link, &Credentials { uid, gid, groups }, &Mounts::current()?, true, &agent)
         }
-        HelperTask::Update(task) => {
-            Ok(serde_json::to_writer(io::stderr(), &work_for_suspended(task, helper::write_update)?)?)
+        HelperTask::Update { search_ms, task } => {
+            let deadline = Instant::now() + Duration::from_millis(search_ms);
+            let writers = work_for_suspended(task, |checkpoint, output, existed, user| {
+                helper::write_update(checkpoint, output, existed, user, deadline)
+            })?;
+            Ok(serde_json::to_writer(io::stderr(), &writers)?)
         }
         HelperTask::Keep(task) => work_for_suspended(task, helper::keep_temporary_files),
     }
@@ -56,7 +60,7 @@ fn carry_out(common: &CommonArgs, task: HelperTask) -> io::Result<()> {
 
 fn work_for_suspended<T>(
     SuspendedTask { existed, user: HelperUser { uid, gid, groups } }: SuspendedTask,
-    work: fn(File, &File, Option<&File>, &Credentials) -> io::Result<T>,
+    work: impl FnOnce(File, &File, Option<&File>, &Credentials) -> io::Result<T>,
 ) -> io::Result<T> {
     let list = CheckpointFile::open_list(&existed);
     work(file(io::stdin())?, &file(io::stdout())?, list.as_ref(), &Credentials { uid, gid, groups })

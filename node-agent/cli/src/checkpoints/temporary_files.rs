@@ -56,7 +56,7 @@ fn open_records(common: &CommonArgs) -> Result<PathBuf, Failure> {
     fs::read_dir(&records).or_fail(format!("cannot read {}", records.display())).map(|_| records)
 }
 
-const FAILURE: &str = "cannot save the temporary files of all suspended jobs";
+const FAILURE: &str = "cannot make the final save of all suspended jobs' temporary files";
 
 /// A user can stall the helper for their own files. With the wait for tasks, this is below the unit's `TimeoutStopSec=`.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -56,7 +56,15 @@ impl Program {
 
 /// Returns a service of root that can still start a program for any user.
 pub(super) fn find_launcher() -> Option<Process> {
-    let is_launcher = |process: &Process| process.uids[0] == 0 && LAUNCHERS.contains(&process.comm.as_str());
+    let is_launcher = |process: &Process| {
+        let applet = || {
+            procfs::arguments(process.pid).into_iter().nth(1).and_then(|name| String::from_utf8(name).ok())
+        };
+        let is_known = |name: &str| LAUNCHERS.contains(&name);
+        process.uids[0] == 0
+            && (is_known(&process.comm)
+                || process.comm == "busybox" && applet().is_some_and(|name| is_known(&name)))
+    };
     procfs::processes().into_iter().filter(Process::has_live_thread).find(is_launcher)
 }
 
@@ -104,7 +112,7 @@ fn has_login(pid: u32) -> bool {
 }
 
 /// The names of the services for timed commands and for logins.
-const LAUNCHERS: [&str; 14] = [
+const LAUNCHERS: [&str; 15] = [
     "cron",
     "crond",
     "anacron",
@@ -113,6 +121,7 @@ const LAUNCHERS: [&str; 14] = [
     "sshd",
     "sshd-session",
     "dropbear",
+    "telnetd",
     "inetd",
     "xinetd",
     "login",

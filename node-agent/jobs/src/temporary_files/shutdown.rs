@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use checkpoint::save::helper::Writers;
 use machine::cgroup::is_systemd_booted;
@@ -39,19 +40,20 @@ pub(super) fn save_all(records_dir: &Path, boot: &BootState) -> bool {
     are_final.into_inner()
 }
 
-/// Names what can still start a program for a user.
+/// Names what can still start a program for a user, and the remedy.
 fn describe_launcher(boot: &BootState) -> Option<String> {
     // The agent stops before other units, whose `ExecStop=` may run as any user.
     if boot.saver == LastSaver::Agent && is_systemd_booted() {
-        return Some("without homing-temporary-files.service, systemd".to_owned());
+        return Some("systemd (install homing-temporary-files.service)".to_owned());
     }
-    find_launcher().map(|process| format!("process {} ({:?})", process.pid, process.comm))
+    find_launcher()
+        .map(|process| format!("process {} ({:?}; stop it before the last save)", process.pid, process.comm))
 }
 
 fn save_for_user(uid: u32, tasks: &[Suspended], programs: &[Program], launcher: Option<&str>) -> bool {
-    let mut saved = Vec::new();
+    let (mut saved, search_deadline) = (Vec::new(), Instant::now() + SEARCH_TIME_MAX);
     for task in tasks {
-        match save_again(task) {
+        match save_again(task, search_deadline) {
             Ok(writers) => saved.push((task, writers)),
             Err(error) => warn(&task.record, "cannot save its temporary files again", &error),
         }
@@ -74,11 +76,22 @@ fn save_for_user(uid: u32, tasks: &[Suspended], programs: &[Program], launcher: 
     tasks.iter().all(|task| task.record.has_mark(Mark::Final))
 }
 
-fn save_again(Suspended { record, uid, number, .. }: &Suspended) -> io::Result<Writers> {
+fn save_again(
+    Suspended { record, uid, number, .. }: &Suspended,
+    search_deadline: Instant,
+) -> io::Result<Writers> {
     // On the disk, an update beyond its user's share would take the space of others until it is refused.
     let mut output = File::from(memfd_create("update", MemfdFlags::CLOEXEC)?);
     record.open_update()?.map_or(Ok(0), |mut earlier| io::copy(&mut earlier, &mut output))?;
-    let report = run(reading_helper("update", record, Some(output.try_clone()?))?)?;
+    let mut helper = reading_helper("update", record, Some(output.try_clone()?))?;
+    helper.arg(format!(
+        "--search-ms={}",
+        search_deadline.saturating_duration_since(Instant::now()).as_millis()
+    ));
+    let report = run(helper)?;
     record.store_update(*number, output, |bytes| check_checkpoint_size(record, *uid, bytes))?;
     Ok(serde_json::from_slice(&report)?)
 }
+
+/// How long the helpers of one user's tasks may search for moved files, so that other users' files cannot prevent a save.
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(10);

@@ -4,35 +4,33 @@
 //! they may as well be the locks of programs that the shutdown has killed. The restore asks before it does without them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use machine::user_files::PathFd;
 use rustix::fs::{Access, AtFlags, CWD, FileType, accessat};
 
-use super::files::{self, LISTED_ENTRIES_MAX, entry_names, has_changed_since, roots_directories};
+use super::files::{self, LISTED_ENTRIES_MAX, entry_names, has_changed_since};
 use super::update::present_items;
-use crate::PAM_TMPDIR_NAME;
 use crate::description::{Description, Omission, SavedPath, TemporaryEntry};
 use crate::ownership::is_own;
 
-/// Searches `directories`, all of other users' below them, and those of the tree's entries. `present` is the state of these entries
-/// now.
+/// Searches `directories` and all of other users' below them. `present` is the state of the tree's entries now.
+/// Other users can make the search long, so it ends at `deadline`.
 pub(in crate::save) fn list<'a>(
     tree: &Description,
     present: &[TemporaryEntry],
     directories: impl IntoIterator<Item = &'a Path>,
+    deadline: Instant,
 ) -> Vec<TemporaryEntry> {
     if files(&tree.temporary) == files(present) {
         return Vec::new();
     }
     let known = present.iter().map(|entry| entry.path.as_path()).collect();
-    let mut search = Search { since_unix_ms: tree.origin.unix_ms, known, found: BTreeSet::new() };
+    let mut search = Search { since_unix_ms: tree.origin.unix_ms, deadline, known, found: BTreeSet::new() };
     for top in directories {
         search.add_all_below(top);
-    }
-    let parents = tree.temporary.iter().filter_map(|entry| entry.path.as_path().parent());
-    for parent in parents.collect::<BTreeSet<_>>() {
-        PathFd::locate(parent).iter().for_each(|directory| search.add_entries(parent, directory));
     }
     let later = |path| TemporaryEntry { omission: Omission::Later, ..TemporaryEntry::guessed(path) };
     search.found.into_iter().map(later).collect()
@@ -40,6 +38,7 @@ pub(in crate::save) fn list<'a>(
 
 struct Search<'a> {
     since_unix_ms: u64,
+    deadline: Instant,
     known: BTreeSet<&'a Path>,
     /// The name `*` stands for the entries of a directory that are not listed.
     found: BTreeSet<PathBuf>,
@@ -49,21 +48,27 @@ impl Search<'_> {
     /// Adds the user's entries in a temporary directory, and in each directory below it that is not the user's.
     fn add_all_below(&mut self, top: &Path) {
         let Ok(opened) = PathFd::locate(top) else { return };
-        self.add_entries(top, &opened);
-        // These may be mount points, or below a directory that cannot be listed.
-        for (name, directory) in roots_directories(&opened) {
-            self.add_entries(&top.join(name), &directory);
-        }
         let (mut remaining, mut room) = (vec![PathBuf::from(".")], SEARCHED_FILES_MAX);
         while let Some(relative) = remaining.pop() {
             let path: PathBuf = top.join(&relative).components().collect();
-            if path.as_os_str().len() > PATH_BYTES_MAX || self.found.len() > LATER_ENTRIES_MAX {
+            if path.as_os_str().len() > PATH_BYTES_MAX
+                || self.found.len() > LATER_ENTRIES_MAX
+                || Instant::now() >= self.deadline
+            {
                 return self.add_rest(top);
             }
-            let Ok(directory) = opened.open_on_same_mount(&relative) else { continue };
+            let directory = match opened.open_beneath(&relative) {
+                Ok(directory) => directory,
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => continue,
+                // It may have been renamed.
+                Err(_) => {
+                    self.add_rest(&path);
+                    continue;
+                }
+            };
             let Ok(listing) = files::list(&directory) else {
-                // The user may know names in it. libpam-tmpdir's has only the one that is listed above.
-                if is_searchable(&directory) && relative != Path::new(".").join(PAM_TMPDIR_NAME) {
+                // The user may know names in it.
+                if is_searchable(&directory) {
                     self.add_rest(&path);
                 }
                 continue;
@@ -74,7 +79,7 @@ impl Search<'_> {
                 let is_directory = FileType::from_raw_mode(file.st_mode).is_dir();
                 remaining.extend(is_directory.then(|| relative.join(name)));
             }
-            if !is_own(directory.metadata()) {
+            if path == top || !is_own(directory.metadata()) {
                 self.add_entries(&path, &directory);
             }
         }
@@ -99,11 +104,15 @@ fn is_searchable(directory: &PathFd) -> bool {
     accessat(CWD, directory.proc_fd_path(), Access::EXEC_OK, AtFlags::EACCESS).is_ok()
 }
 
-/// Returns the modification time of each file that the tree may use.
-fn files(entries: &[TemporaryEntry]) -> BTreeMap<SavedPath, (i64, i64)> {
-    let used = entries.iter().filter(|entry| entry.may_be_used());
-    used.flat_map(|entry| present_items(entry).iter().map(|item| (entry.path_of(&item.path), item.modified)))
-        .collect()
+/// Returns the modification time of each file that the tree may use, and the paths of such entries that are not saved.
+fn files(entries: &[TemporaryEntry]) -> BTreeMap<SavedPath, Option<(i64, i64)>> {
+    let mut files = BTreeMap::new();
+    for entry in entries.iter().filter(|entry| entry.may_be_used()) {
+        files.extend(entry.items.is_empty().then(|| (entry.path.clone(), None)));
+        files
+            .extend(present_items(entry).iter().map(|item| (entry.path_of(&item.path), Some(item.modified))));
+    }
+    files
 }
 
 /// Maximum number of entries that are listed for one directory.

@@ -177,6 +177,7 @@ fn with_items(saved: &TemporaryEntry, items: Vec<TemporaryItem>) -> TemporaryEnt
 mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
+    use std::time::Instant;
 
     use super::*;
     use crate::description::{Omission, Origin};
@@ -199,6 +200,10 @@ mod tests {
         };
         let origin = Origin { boot_id: machine::procfs::boot_id(), ..Origin::default() };
         Description { origin, temporary: vec![entry], ..Description::default() }
+    }
+
+    fn soon() -> Instant {
+        Instant::now() + std::time::Duration::from_secs(600)
     }
 
     fn deleted(entry: &TemporaryEntry) -> Vec<String> {
@@ -306,12 +311,27 @@ mod tests {
         let (root, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         fs::write(root.path().join("work"), "result").unwrap();
         let (tree, paths) = (suspended(root.path()), [root.path().join("done"), other.path().join("new")]);
-        let list = || later::list(&tree, &read_again(&tree).unwrap(), [other.path()]);
+        let list = || later::list(&tree, &read_again(&tree).unwrap(), [root.path(), other.path()], soon());
         fs::write(&paths[1], "").unwrap();
         assert_eq!(list(), []);
         fs::rename(root.path().join("work"), &paths[0]).unwrap();
         let listed: HashSet<_> = list().into_iter().map(|entry| entry.path.as_path().to_owned()).collect();
         assert_eq!(listed, paths.into());
+    }
+
+    #[test]
+    fn an_entry_that_is_too_large_to_be_saved_is_noticed_when_it_moves() {
+        let root = tempfile::tempdir().unwrap();
+        fs::write(root.path().join("work"), "").unwrap();
+        let mut tree = suspended(root.path());
+        tree.temporary[0].items.clear();
+        tree.origin.unix_ms = machine::clock::unix_ms();
+        let list = || later::list(&tree, &read_again(&tree).unwrap(), [root.path()], soon()).len();
+        assert_eq!(list(), 0);
+        fs::rename(root.path().join("work"), root.path().join("done")).unwrap();
+        assert_eq!(list(), 1);
+        let unsearched = later::list(&tree, &[], [root.path()], Instant::now());
+        assert_eq!(unsearched[0].path.as_path(), root.path().join("*"));
     }
 
     #[test]
