@@ -7,8 +7,8 @@ use machine::sys::Errno;
 use super::calls::work::Work;
 use super::descriptors::changes::LateFailure;
 use super::descriptors::write_behind::{confirmation, is_ordinary};
-use super::effects::Effect;
-use super::threads::Thread;
+use super::effects::{Effect, Effects};
+use super::threads::{Thread, Threads};
 use super::{Deputy, TraceResult};
 
 impl Deputy {
@@ -16,7 +16,11 @@ impl Deputy {
     pub(super) fn queue_change(&mut self, pid: LocalPid, change: Work) {
         let Some(mut leader) = self.threads.take(pid) else { return };
         if leader.calls.is_full() {
-            self.fail_late(&mut leader, ("change to a descriptor".into(), Errno(libc::ENOBUFS)));
+            self.threads.fail_late(
+                &mut self.effects,
+                &mut leader,
+                ("change to a descriptor".into(), Errno(libc::ENOBUFS)),
+            );
         }
         leader.calls.enqueue(change);
         let is_leader_busy = leader.is_busy();
@@ -46,7 +50,7 @@ impl Deputy {
 
     /// Handles a [`FromBody::LocalOpen`](crate::protocol::FromBody::LocalOpen) of this held file.
     pub fn on_local_open(&mut self, tid: LocalPid, open: LocalOpen, file: HeldDescriptor) {
-        if self.processes.contains_key(&tid) && !self.policy.is_confined() {
+        if self.processes.contains(tid) && !self.policy.is_confined() {
             self.queue_change(tid, Work::LocalOpen(open, file));
         }
     }
@@ -61,35 +65,37 @@ impl Deputy {
             return Ok(());
         }
         let (pid, tid) = (thread.pid, thread.calls.tid);
-        let process = self.processes.get_mut(&pid).filter(|_| !is_refused);
+        let process = self.processes.get_mut(pid).filter(|_| !is_refused);
         let file = process.and_then(|process| process.file_for_grant(&self.mapped_objects, batch.fd));
         // No task but the main thread may be able to replace the descriptor.
         let is_granted = file.is_some_and(|file| is_ordinary(&file, pid, batch.fd))
             && tid == pid
             && self.threads.of_process(pid).all(|other| other.calls.tid == pid)
-            && !self.shares_descriptors_or_cwd(pid);
+            && !self.processes.shares_descriptors_or_cwd(pid);
         self.effects.push_back(confirmation(tid, batch, is_granted));
         Ok(())
     }
 
-    /// Handles the end of a batch.
-    pub(super) fn finish_batch(&mut self, thread: &mut Thread, batch: WriteBatch, result: Result<(), Errno>) {
+    /// Handles the end of a batch, whose result is its size in bytes.
+    pub(super) fn finish_batch(
+        &mut self,
+        thread: &mut Thread,
+        batch: WriteBatch,
+        result: Result<i64, Errno>,
+    ) {
+        self.coverage.on_result(thread.calls.tid, result.unwrap_or_else(|errno| -i64::from(errno.0)));
         match result {
-            Ok(()) => {
-                let process = self.processes.get_mut(&thread.pid);
+            Ok(_) => {
+                let process = self.processes.get_mut(thread.pid);
                 let file = process.and_then(|process| process.file_for_grant(&self.mapped_objects, batch.fd));
                 self.effects.push_back(confirmation(thread.calls.tid, batch, file.is_some()));
             }
-            Err(errno) => self.fail_late(thread, (format!("write to descriptor {}", batch.fd), errno)),
+            Err(errno) => self.threads.fail_late(
+                &mut self.effects,
+                thread,
+                (format!("write to descriptor {}", batch.fd), errno),
+            ),
         }
-    }
-
-    /// Reports the failure of a call that the guest has completed. The process executes nothing more, since it has
-    /// gone on as if the call had succeeded.
-    pub(super) fn fail_late(&mut self, thread: &mut Thread, (call, errno): LateFailure) {
-        thread.calls.discard_all_work();
-        self.threads.of_process_mut(thread.pid).for_each(|other| other.calls.discard_all_work());
-        self.effects.push_back(Effect::LateFailure { pid: thread.pid, call, errno });
     }
 
     /// Makes a process exit after [`Effect::LateFailure`].
@@ -101,5 +107,20 @@ impl Deputy {
             tids.push(thread.calls.tid);
         }
         tids.into_iter().for_each(|tid| self.wake_thread(tid));
+    }
+}
+
+impl Threads {
+    /// Reports the failure of a call that the guest has completed. The process executes nothing more, since it has
+    /// gone on as if the call had succeeded.
+    pub(super) fn fail_late(
+        &mut self,
+        effects: &mut Effects,
+        thread: &mut Thread,
+        (call, errno): LateFailure,
+    ) {
+        thread.calls.discard_all_work();
+        self.of_process_mut(thread.pid).for_each(|other| other.calls.discard_all_work());
+        effects.push_back(Effect::LateFailure { pid: thread.pid, call, errno });
     }
 }

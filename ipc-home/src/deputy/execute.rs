@@ -6,6 +6,7 @@
 //! 3. When the call has ended, [`Deputy::finish_call`] collects its outputs and replies.
 
 use file_cache::DescriptorChange;
+use machine::pid::LocalPid;
 use migration::process::tracee::TraceError;
 
 use super::calls::in_warden;
@@ -50,10 +51,10 @@ impl Deputy {
             thread.calls.queue.push_front(work);
             return self.apply_changes_of_leader(thread);
         }
-        self.coverage.on_work(pid, tid, &work, &mut self.coverage_files);
-        let process = self.processes.get_mut(&pid).ok_or(TraceError::Died(tid))?;
+        self.coverage.on_work(pid, tid, &work);
+        let process = self.processes.get_mut(pid).ok_or(TraceError::Died(tid))?;
         let (can_come_home, region) = (process.can_come_home(&self.policy), self.tracer.reserved_region);
-        let is_job_stopped = thread.signals.is_job_stopped() && !self.is_recalled;
+        let is_job_stopped = thread.signals.is_job_stopped() && !self.threads.is_recalled();
         let Thread { calls, shadow, robust_list, .. } = thread;
         match work {
             Work::SignalMask(mask) => shadow.set_signal_mask(mask)?,
@@ -63,7 +64,7 @@ impl Deputy {
                 }
             }
             Work::Call { seq, request, .. } if is_permission_query(&request) => {
-                self.check_permission(thread, seq, &request)?;
+                thread.check_permission(&mut self.effects, &self.processes, seq, &request)?;
             }
             Work::Call { seq, request, inputs, attempt } => {
                 if can_come_home
@@ -110,16 +111,16 @@ impl Deputy {
             }
             Work::RobustList => {
                 let others = self.threads.of_process(pid).map(|other| &other.robust_list);
-                robust_list.mirror(shadow, &mut process.memory, others, self.is_recalled)?;
+                robust_list.mirror(shadow, &mut process.memory, others, self.threads.is_recalled())?;
             }
             Work::DescriptorChange(change) => process
                 .apply_descriptor_change(shadow, is_job_stopped, change)?
-                .unwrap_or_else(|failure| self.fail_late(thread, failure)),
+                .unwrap_or_else(|failure| self.threads.fail_late(&mut self.effects, thread, failure)),
             Work::LocalOpen(open, file) => process
                 .apply_local_open(shadow, is_job_stopped, open, &file)?
-                .unwrap_or_else(|failure| self.fail_late(thread, failure)),
+                .unwrap_or_else(|failure| self.threads.fail_late(&mut self.effects, thread, failure)),
             Work::ChangesOfLeader => self.apply_changes_of_leader(thread)?,
-            Work::ReleasePins => self.release_pins(thread, is_job_stopped)?,
+            Work::ReleasePins => process.release_pins(shadow, is_job_stopped)?,
             Work::Write(batch, data) => self.start_batch(thread, batch, &data)?,
             Work::Exit { nr, status } => shadow.exit(nr, status)?,
             Work::ProcessKilled(signal) => shadow.kill_with_signal(process, signal)?,
@@ -129,7 +130,7 @@ impl Deputy {
 
     /// Starts `mmap` in a shadow thread, or replies at once if the deputy cannot serve it.
     fn start_mmap(&mut self, thread: &mut Thread, seq: u64, args: [u64; 6]) -> TraceResult {
-        let process = self.processes.get_mut(&thread.pid).ok_or(TraceError::Died(thread.calls.tid))?;
+        let process = self.processes.get_mut(thread.pid).ok_or(TraceError::Died(thread.calls.tid))?;
         match self.mapped_objects.plan_mmap(thread.pid, &args, self.policy.is_confined()) {
             MmapPlan::ComeHome => thread.calls.reply_come_home(&mut self.effects, seq),
             MmapPlan::Refuse => thread.calls.reply_error(&mut self.effects, seq, libc::ENODEV),
@@ -152,8 +153,8 @@ impl Deputy {
 
     fn start_clone(&mut self, thread: &mut Thread, seq: u64, flags: u64, exit_signal: u32) -> TraceResult {
         let (pid, calls) = (thread.pid, &mut thread.calls);
-        let process = self.processes.get(&pid).ok_or(TraceError::Died(calls.tid))?;
-        let is_vforked = |pid: &_| self.processes.get(pid).is_some_and(|process| process.is_vfork_child);
+        let process = self.processes.get(pid).ok_or(TraceError::Died(calls.tid))?;
+        let is_vforked = |pid: &LocalPid| self.processes.is_vfork_child(*pid);
         // Higher bits would become clone flags, which the guest must not choose freely. clone3(2) rejects them too.
         if exit_signal > libc::CSIGNAL.unsigned_abs() {
             calls.reply_error(&mut self.effects, seq, libc::EINVAL);
@@ -161,12 +162,12 @@ impl Deputy {
             tracing::warn!(%pid, "clone refused: the process has too many threads");
             calls.reply_error(&mut self.effects, seq, libc::EAGAIN);
         } else if self.policy.is_confined()
-            && self.must_await_pins((pid, &mut thread.shadow), CLONE_NR, &[0; 6])
+            && self.threads.must_await_pins((pid, &mut thread.shadow), CLONE_NR, &[0; 6])
         {
             calls.reply_restart(&mut self.effects, seq);
         } else if flags & CLONE_VFORK != 0
             && process.can_come_home(&self.policy)
-            && self.mapped_objects.shared.has_unmapped_executable(self.processes.keys().copied())
+            && self.mapped_objects.shared.has_unmapped_executable(self.processes.pids())
         {
             // The child would get ETXTBSY for it, and could not come home.
             self.effects.push_back(Effect::RecallForExec);
@@ -190,7 +191,7 @@ impl Deputy {
     ) -> TraceResult {
         let is_job_stopped = thread.signals.is_job_stopped();
         let (pid, Thread { calls, shadow, .. }) = (thread.pid, &mut *thread);
-        let process = self.processes.get_mut(&pid).ok_or(TraceError::Died(calls.tid))?;
+        let process = self.processes.get_mut(pid).ok_or(TraceError::Died(calls.tid))?;
         let can_come_home = process.can_come_home(&self.policy);
         let base = shadow.prepare_buffer()?;
         let nr = request.nr;
@@ -210,7 +211,7 @@ impl Deputy {
             }
         };
         let wanted_original_address = placed.restart_buffer.is_some();
-        let is_family = |id| id == calls.tid || self.processes.contains_key(&id) || self.threads.contains(id);
+        let is_family = |id| id == calls.tid || self.processes.contains(id) || self.threads.contains(id);
         if let Err(errno) = self.policy.authorize(pid, base, nr, &mut placed, is_family) {
             calls.reply_error(&mut self.effects, seq, errno);
             return Ok(());
@@ -222,12 +223,12 @@ impl Deputy {
         // Pending signals must arrive before the result, which may reveal something that happened after they were sent.
         // Only the shadow thread can receive them, so it repeats the call if it can.
         let is_repeatable = !in_warden::moves_file_offset(nr);
-        let process = self.processes.get_mut(&pid).ok_or(TraceError::Died(calls.tid))?;
+        let process = self.processes.get_mut(pid).ok_or(TraceError::Died(calls.tid))?;
         if calls.tid == pid
             && (is_repeatable || !shadow.has_pending_signal())
             && let Some(answer) = process.in_warden.execute(pid, nr, &placed, base)
         {
-            self.coverage.on_result(calls.tid, answer.result, &mut self.coverage_files);
+            self.coverage.on_result(calls.tid, answer.result);
             if !shadow.has_pending_signal() {
                 calls.on_started(&mut self.counts, Some(nr.into()));
                 calls.reply_answer(&mut self.effects, seq, answer);
@@ -242,17 +243,21 @@ impl Deputy {
         let deadline =
             calls.deadline.filter(|deadline| attempt != CallAttempt::First && deadline.nr == u64::from(nr));
         let pinned = match self.policy.is_confined() {
-            true => self.pin_paths((pid, shadow), is_job_stopped, (nr, &mut placed))?,
+            true => self.threads.pin_paths(
+                &mut self.effects,
+                (process, shadow),
+                is_job_stopped,
+                (nr, &mut placed),
+            )?,
             false => Ok(None),
         };
         let substitute = match pinned {
             Ok(substitute) => substitute,
             Err(result) => {
                 calls.reply_result(&mut self.effects, seq, result);
-                return self.release_pins(thread, is_job_stopped);
+                return process.release_pins(shadow, is_job_stopped);
             }
         };
-        let process = self.processes.get_mut(&pid).ok_or(TraceError::Died(calls.tid))?;
         let call = AuthorizedCall { seq, nr, attempt, deadline, placed, wanted_original_address, substitute };
         let executed = shadow.start(call, &mut process.memory, &process.home_shared)?;
         calls.on_started(&mut self.counts, Some(executed));
@@ -269,14 +274,15 @@ impl Deputy {
         if !shadow.pins.is_empty() {
             calls.queue.push_front(Work::ReleasePins);
         }
-        let result = self.hide_denial(pid, &call, result);
-        self.processes.get_mut(&pid).into_iter().for_each(|process| process.note_result(call.nr, result));
-        self.coverage.on_result(tid, result, &mut self.coverage_files);
+        let process = self.processes.get_mut(pid);
+        let is_vfork_child = process.as_ref().is_some_and(|process| process.is_vfork_child);
+        let result = self.tracer.open_denials.hide_denial(&call, result, is_vfork_child);
+        process.into_iter().for_each(|process| process.note_result(call.nr, result));
+        self.coverage.on_result(tid, result);
         if call.removes_monitored_mapping {
             self.release_unmapped_files();
         }
-        let can_come_home =
-            || self.processes.get(&pid).is_some_and(|process| process.can_come_home(&self.policy));
+        let can_come_home = || self.processes.can_come_home(pid, &self.policy);
         // An `open` with `O_NONBLOCK` may have failed only because a warden holds a file lease. At home it blocks instead.
         if result == -i64::from(libc::EAGAIN) && is_open_call(call.nr) && can_come_home() {
             return calls.reply_come_home(&mut self.effects, seq);
@@ -326,7 +332,7 @@ impl Deputy {
         let (file, tail) = match mapped {
             MappingKind::Shared(mapping) => (FileClass::SharedMemory, mapping.encode()),
             MappingKind::HomeShared => {
-                if let Some(process) = self.processes.get_mut(&pid) {
+                if let Some(process) = self.processes.get_mut(pid) {
                     process.home_shared.record(pid, result.cast_unsigned());
                 }
                 (FileClass::HomeShared, Vec::new())
@@ -342,7 +348,7 @@ impl Deputy {
             MappingKind::File if call.is_cut_short => (FileClass::CutShort, outputs),
             MappingKind::File if result >= IO_PIECE_BYTES_MIN => (file_class(pid, call.first_arg), outputs),
             MappingKind::File => {
-                let is_member = |pid| self.processes.contains_key(&pid);
+                let is_member = |pid| self.processes.contains(pid);
                 (classify_proc_stats_read(is_member, pid, &call, &outputs).unwrap_or_default(), outputs)
             }
         };

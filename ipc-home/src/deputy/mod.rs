@@ -1,8 +1,8 @@
 //! The deputies of a family. Each shadow thread executes the system calls of its body thread, one at a time.
 //!
-//! [`Deputy`] connects the [`Threads`], their processes, the family's [`Policy`] and its mapped memory. It
-//! dispatches three kinds of events to them: a body's messages here, queued work in `execute`, and stops in `ptrace`,
-//! which holds everything that concerns registers.
+//! [`Deputy`] connects the [`Threads`], their [`Processes`], the family's [`Policy`], its [`Coverage`] and its mapped
+//! memory, each of which owns its state. It dispatches three kinds of events to them: a body's messages here, queued work
+//! in `execute`, and stops in `ptrace`, which holds everything that concerns registers.
 //!
 //! A *recall* brings the family home. From its start, no call is executed and no signal is forwarded.
 //!
@@ -37,11 +37,12 @@ pub use memory::private_files::changing_file_obstacle;
 pub use memory::shared::{ProtectError, SharedMemory};
 pub use open_denial::DenialRequest;
 pub use policy::Policy;
+pub use process::Processes;
 pub use ptrace::PARKED_TO_IDLE_DELAY;
 pub use reconcile::SignalQueueFull;
 pub use threads::Threads;
 
-use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::rc::Rc;
@@ -52,16 +53,15 @@ use migration::leave::deputize::ShadowThread;
 use migration::leave::unused::DeferredUnmaps;
 use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::{TraceError, Waiter};
-use migration::travel::image::{ProcessImage, SignalAction};
+use migration::travel::image::ProcessImage;
 
 use self::calls::work::Work;
 use self::coverage::HomeFiles;
 use self::effects::Effects;
 use self::memory::MappedObjects;
 use self::policy::ProcessAfterExec;
-use self::process::{Process, Processes};
+use self::process::Process;
 use self::ptrace::{Shadow, Tracer};
-use self::signals::HeldSignals;
 use self::threads::Thread;
 use crate::protocol::{AccessOutcome, FromBody, ToBody};
 
@@ -72,26 +72,19 @@ type TraceResult<T = ()> = Result<T, TraceError>;
 #[derive(Debug)]
 pub struct Deputy {
     tracer: Tracer,
-    processes: Processes,
+    /// The processes of the family.
+    pub processes: Processes,
     /// The threads of all processes. The process of each one is in `processes`.
     pub threads: Threads,
-    /// New tasks whose first stop was reported before their parent's clone event.
-    stopped_before_clone_event: HashSet<LocalPid>,
-    /// The processes that have called exec and have not been removed yet. The warden handles their stops.
-    executed: HashSet<LocalPid>,
     effects: Effects,
     /// The calls executed so far.
     pub counts: CallCounts,
     /// Whether the family could continue from its recovery point.
     pub coverage: Coverage,
-    coverage_files: HomeFiles,
     /// The restrictions on the family's calls.
     pub policy: Policy,
-    /// The family is coming home, so no more calls are executed.
-    is_recalled: bool,
     /// The frozen processes that are about to join, whose mapped files are already monitored.
     pub joining_pids: Vec<LocalPid>,
-    held_signals: HeldSignals,
     mapped_objects: MappedObjects,
 }
 
@@ -107,18 +100,13 @@ impl Deputy {
         Deputy {
             tracer: Tracer { reserved_region, waiter, open_denials: Rc::default() },
             mapped_objects: MappedObjects::new(shared, leases),
-            processes: BTreeMap::new(),
+            processes: Processes::default(),
             threads: Threads::default(),
-            stopped_before_clone_event: HashSet::new(),
-            executed: HashSet::new(),
             effects: VecDeque::new(),
             counts: CallCounts::default(),
-            coverage: Coverage::default(),
-            coverage_files: HomeFiles::default(),
+            coverage: Coverage::new(HomeFiles::default()),
             policy: Policy::new(reserved_region),
-            is_recalled: false,
             joining_pids: Vec::new(),
-            held_signals: HeldSignals::default(),
         }
     }
 
@@ -144,14 +132,14 @@ impl Deputy {
             thread.robust_list = process.memory.adopt_robust_list(&thread.shadow, head_address);
             self.threads.insert(thread);
         }
-        self.processes.insert(pid, process);
+        self.processes.insert(process);
         Ok(())
     }
 
     /// Removes a process that has called exec, which destroyed its shadow threads.
     pub fn remove_process(&mut self, pid: LocalPid) {
-        self.executed.remove(&pid);
-        self.processes.remove(&pid);
+        self.threads.forget_exec(pid);
+        self.processes.remove(pid);
         let threads = self.threads.take_where(|thread| thread.pid == pid);
         threads.for_each(|(tid, _)| self.coverage.on_thread_gone(tid));
     }
@@ -173,30 +161,30 @@ impl Deputy {
 
     /// Returns the PIDs of the family in ascending order.
     pub fn pids(&self) -> impl Iterator<Item = LocalPid> {
-        self.processes.keys().copied()
+        self.processes.pids()
     }
 
     /// Returns whether the shadow threads have stopped executing calls because the family is coming home.
     #[must_use]
     pub fn is_recalled(&self) -> bool {
-        self.is_recalled
+        self.threads.is_recalled()
     }
 
     /// Returns whether every process of the family has exited or been removed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.processes.is_empty()
+        self.pids().next().is_none()
     }
 
     /// Returns whether this process exists and is not exiting.
     #[must_use]
     pub fn is_alive(&self, pid: LocalPid) -> bool {
-        self.processes.contains_key(&pid)
-            && self.threads.of_process(pid).any(|thread| !thread.shadow.is_exiting())
+        self.processes.contains(pid) && self.threads.of_process(pid).any(|thread| !thread.shadow.is_exiting())
     }
 
     /// Handles a message from a body thread.
     pub fn on_body_message(&mut self, tid: LocalPid, body_message: FromBody, tail: Bytes) {
+        let is_recalled = self.threads.is_recalled();
         // Ignore late messages from a thread whose process has exited. Its guest is notified of that exit.
         let Some(thread) = self.threads.get_mut(tid) else { return };
         if let Some(seq) = body_message.call_seq() {
@@ -214,7 +202,13 @@ impl Deputy {
             FromBody::LocalOpen(_) => {
                 return tracing::warn!(%tid, "the guest has opened a file that is not held");
             }
-            FromBody::ReadAhead(chunk, key) => return self.send_chunk(tid, chunk, key),
+            FromBody::ReadAhead(chunk, key) => {
+                let process = self.processes.get_mut(thread.pid).filter(|_| !self.policy.is_confined());
+                let (tail, key) =
+                    process.and_then(|process| process.read_chunk(&chunk, key)).unwrap_or_default();
+                let message = ToBody::FileChunk(chunk, key);
+                return self.effects.push_back(Effect::SendToBody { tid, message, tail });
+            }
             FromBody::ConfirmChanges => {
                 return self.effects.push_back(Effect::message(tid, ToBody::ChangesReceived));
             }
@@ -229,14 +223,14 @@ impl Deputy {
                 self.coverage.end(coverage::RECEIVED_SIGNAL);
                 return thread.acknowledge_signals(number);
             }
-            FromBody::Call { seq, .. } if self.is_recalled => {
+            FromBody::Call { seq, .. } if is_recalled => {
                 return thread.calls.reply_restart(&mut self.effects, seq);
             }
             FromBody::Call { seq, request, attempt, wants } => {
                 thread.calls.set_wants(seq, &request, wants);
                 Work::Call { seq, request, inputs: tail, attempt }
             }
-            FromBody::RemoteAccess { seq, .. } if self.is_recalled || thread.signals.is_job_stopped() => {
+            FromBody::RemoteAccess { seq, .. } if is_recalled || thread.signals.is_job_stopped() => {
                 return thread.calls.reply_access(&mut self.effects, seq, AccessOutcome::Retry);
             }
             FromBody::RemoteAccess { seq, access } => Work::RemoteAccess { seq, access },
@@ -287,51 +281,18 @@ impl Deputy {
         exec.stays_at_home()
     }
 
-    /// Returns the program's action for a signal.
-    fn signal_action(&self, pid: LocalPid, signal: i32) -> SignalAction {
-        self.processes.get(&pid).map(|process| process.actions.get(signal)).unwrap_or_default()
-    }
-
-    /// Returns whether this process's program ignores SIGTRAP. The deputy's action in the kernel does not reflect that.
-    #[must_use]
-    pub fn ignores_sigtrap(&self, pid: LocalPid) -> bool {
-        self.signal_action(pid, libc::SIGTRAP).is_ignored()
-    }
-
     /// Returns whether all of `range` lies in home-shared mappings of the process. A confined family has none.
     #[must_use]
     pub fn is_home_shared(&self, pid: LocalPid, range: Range<u64>) -> bool {
-        self.processes.get(&pid).is_some_and(|process| process.home_shared.admits(&self.policy, &range))
-    }
-
-    /// Returns whether the process has mapped any shared memory that stays at home.
-    #[must_use]
-    pub fn has_home_shared(&self, pid: LocalPid) -> bool {
-        self.processes.get(&pid).is_some_and(|process| process.home_shared.overlaps(&(0..u64::MAX)))
-    }
-
-    /// Returns a row for each process and each object that is home-shared in it now, with the totals since the process
-    /// became a deputy or mapped the object. Beyond a limit, rows are dropped, first those without accesses.
-    #[must_use]
-    pub fn remote_access_counts(&self) -> Vec<RemoteAccessCount> {
-        let mut rows: Vec<_> =
-            self.processes.values().flat_map(|process| process.home_shared.counts(process.pid)).collect();
-        if rows.len() > COUNT_ROWS_MAX {
-            rows.sort_by_key(|row| row.accesses == 0);
-            rows.truncate(COUNT_ROWS_MAX);
-        }
-        rows
+        self.processes.get(pid).is_some_and(|process| process.home_shared.admits(&self.policy, &range))
     }
 
     /// Releases the leases of files that no process of the family has mapped any more. If that cannot be determined,
     /// all are kept.
     pub fn release_unmapped_files(&mut self) {
-        let pids = self.processes.keys().chain(&self.joining_pids).copied();
+        let pids = self.processes.pids().chain(self.joining_pids.iter().copied());
         if let Ok(mapped) = self.mapped_objects.files_in_use(&self.threads, pids) {
             self.mapped_objects.leases.retain(&mapped);
         }
     }
 }
-
-/// Maximum number of rows that a warden reports to its agent.
-const COUNT_ROWS_MAX: usize = 1024;

@@ -51,6 +51,20 @@ impl DenialRequests {
         DenialRequest { requests: Rc::clone(self), lock }
     }
 
+    /// Returns the result that the program gets for a call, which a guard may have denied at this warden's request.
+    pub(super) fn hide_denial(&self, call: &Call, result: i64, is_vfork_child: bool) -> i64 {
+        if !self.may_have_caused(result, call.started_at) {
+            result
+        } else if !(self.fails_vfork_children.get() && is_vfork_child) {
+            ERESTARTNOINTR
+        } else if call.is_exec() {
+            // The other family has the file mapped for writing.
+            -i64::from(libc::ETXTBSY)
+        } else {
+            result
+        }
+    }
+
     /// Returns whether a guard may have caused the result of a call that started at this time.
     fn may_have_caused(&self, result: i64, started_at: Instant) -> bool {
         result == -i64::from(libc::EPERM)
@@ -75,7 +89,10 @@ impl Deputy {
     #[must_use]
     pub fn deny_opens_that_delay_freeze(&self, has_failed_before: bool) -> Option<DenialRequest> {
         let delaying = self.threads.iter().filter(|thread| {
-            thread.shadow.current_call().is_some_and(|call| call.is_exec() || self.is_vfork_child(thread.pid))
+            thread
+                .shadow
+                .current_call()
+                .is_some_and(|call| call.is_exec() || self.processes.is_vfork_child(thread.pid))
         });
         let pids: Vec<LocalPid> = delaying.map(|thread| thread.pid).collect();
         self.tracer.open_denials.fails_vfork_children.set(has_failed_before);
@@ -86,7 +103,7 @@ impl Deputy {
     /// home's copy, and they cannot come home to repeat it.
     #[must_use]
     pub fn truncating_vfork_children(&self) -> Vec<LocalPid> {
-        let children = self.threads.iter().filter(|thread| self.is_vfork_child(thread.pid));
+        let children = self.threads.iter().filter(|thread| self.processes.is_vfork_child(thread.pid));
         let truncating =
             children.filter(|thread| thread.shadow.current_call().is_some_and(may_truncate_on_open));
         truncating.map(|thread| thread.pid).collect()
@@ -95,34 +112,9 @@ impl Deputy {
     /// Returns whether a `vfork` child has yet to call exec, and may be waiting for a thread other than its parent.
     #[must_use]
     pub fn may_vfork_child_await_family(&self) -> bool {
-        let children = || self.threads.iter().filter(|thread| self.is_vfork_child(thread.pid));
+        let children = || self.threads.iter().filter(|thread| self.processes.is_vfork_child(thread.pid));
         children().any(|thread| !thread.shadow.current_call().is_some_and(Call::is_exec))
             && self.threads.count() > 2 * children().count()
-    }
-
-    /// Returns whether a `vfork` child does more than prepare its exec, so that it can learn what other processes have done.
-    #[must_use]
-    pub fn has_vfork_child_with_input(&self) -> bool {
-        self.processes.values().any(|process| process.is_vfork_child && process.has_taken_input)
-    }
-
-    /// Returns the result that the program gets for a call, which a guard may have denied at this warden's request.
-    pub(super) fn hide_denial(&self, pid: LocalPid, call: &Call, result: i64) -> i64 {
-        let denials = &self.tracer.open_denials;
-        if !denials.may_have_caused(result, call.started_at) {
-            result
-        } else if !(denials.fails_vfork_children.get() && self.is_vfork_child(pid)) {
-            ERESTARTNOINTR
-        } else if call.is_exec() {
-            // The other family has the file mapped for writing.
-            -i64::from(libc::ETXTBSY)
-        } else {
-            result
-        }
-    }
-
-    fn is_vfork_child(&self, pid: LocalPid) -> bool {
-        self.processes.get(&pid).is_some_and(|process| process.is_vfork_child)
     }
 }
 

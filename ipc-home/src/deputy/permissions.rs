@@ -8,8 +8,9 @@ use migration::process::tracee::TraceError;
 use syscalls::abi::low_u32;
 
 use super::calls::work::Call;
+use super::effects::Effects;
 use super::threads::Thread;
-use super::{Deputy, TraceResult};
+use super::{Processes, TraceResult};
 use crate::syscall::marshal::Request;
 
 /// Returns whether a request only asks for permission.
@@ -17,31 +18,32 @@ pub(super) fn is_permission_query(request: &Request) -> bool {
     matches!(request.nr.into(), libc::SYS_mprotect | libc::SYS_process_vm_readv)
 }
 
-impl Deputy {
+impl Thread {
     /// Answers a query without changing anything, so that it is safe for a confined program too.
     pub(super) fn check_permission(
         &mut self,
-        thread: &mut Thread,
+        effects: &mut Effects,
+        processes: &Processes,
         seq: u64,
         request: &Request,
     ) -> TraceResult {
         let [first, second, ..] = request.args;
         if i64::from(request.nr) == libc::SYS_mprotect {
-            let result = if may_execute(thread.pid, first, second) { 0 } else { -i64::from(libc::EACCES) };
-            thread.calls.reply_result(&mut self.effects, seq, result);
+            let result = if may_execute(self.pid, first, second) { 0 } else { -i64::from(libc::EACCES) };
+            self.calls.reply_result(effects, seq, result);
             return Ok(());
         }
         let target = HomePid::new(low_u32(first)).to_local_at_home();
-        if !self.processes.contains_key(&target) {
-            thread.calls.reply_error(&mut self.effects, seq, libc::ESRCH);
+        if !processes.contains(target) {
+            self.calls.reply_error(effects, seq, libc::ESRCH);
             return Ok(());
         }
         // One byte at address 0, in both processes: the kernel checks the permission, and then fails with EFAULT.
-        let (vector, tid) = (thread.shadow.prepare_buffer()?, thread.calls.tid);
+        let (vector, tid) = (self.shadow.prepare_buffer()?, self.calls.tid);
         procvm::write(tid, vector, &[0_u64, 1].map(u64::to_le_bytes).concat())
             .map_err(|_| TraceError::Died(tid))?;
         let args = [target.get().into(), vector.get(), 1, vector.get(), 1, 0];
-        thread.shadow.run_syscall(request.nr.into(), args, Call::without_buffers(seq, request.nr, 0))
+        self.shadow.run_syscall(request.nr.into(), args, Call::without_buffers(seq, request.nr, 0))
     }
 }
 

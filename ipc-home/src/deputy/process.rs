@@ -5,19 +5,17 @@ use std::io;
 use std::ops::Range;
 
 use machine::pid::LocalPid;
+use machine::sys::kcmp;
 use migration::leave::unused::DeferredUnmaps;
 use migration::process::reserved_region::ReservedRegion;
-use migration::travel::image::ProcessImage;
+use migration::travel::image::{ProcessImage, SignalAction};
 use migration::travel::pages::PAGE;
 
 use super::calls::in_warden::WardenExecutor;
-use super::home_shared::HomeSharedRanges;
+use super::home_shared::{HomeSharedRanges, RemoteAccessCount};
 use super::policy::Policy;
 use super::ptrace::DeputyMemory;
 use super::signals::actions::SignalActions;
-
-/// The family's processes, by PID.
-pub(crate) type Processes = BTreeMap<LocalPid, Process>;
 
 /// Home's state for one process of the family.
 #[derive(Debug)]
@@ -101,6 +99,92 @@ impl Process {
         self.home_shared.remove(pages);
     }
 }
+
+/// The processes of a family, by PID.
+#[derive(Debug, Default)]
+pub struct Processes(BTreeMap<LocalPid, Process>);
+
+impl Processes {
+    pub(super) fn insert(&mut self, process: Process) {
+        self.0.insert(process.pid, process);
+    }
+
+    pub(super) fn remove(&mut self, pid: LocalPid) -> Option<Process> {
+        self.0.remove(&pid)
+    }
+
+    pub(super) fn get(&self, pid: LocalPid) -> Option<&Process> {
+        self.0.get(&pid)
+    }
+
+    pub(super) fn get_mut(&mut self, pid: LocalPid) -> Option<&mut Process> {
+        self.0.get_mut(&pid)
+    }
+
+    pub(super) fn contains(&self, pid: LocalPid) -> bool {
+        self.0.contains_key(&pid)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Process> {
+        self.0.values()
+    }
+
+    pub(super) fn pids(&self) -> impl Iterator<Item = LocalPid> {
+        self.0.keys().copied()
+    }
+
+    /// Returns whether a process exists and can return home to make a call itself.
+    pub(super) fn can_come_home(&self, pid: LocalPid, policy: &Policy) -> bool {
+        self.get(pid).is_some_and(|process| process.can_come_home(policy))
+    }
+
+    /// Returns the program's action for a signal.
+    pub(super) fn signal_action(&self, pid: LocalPid, signal: i32) -> SignalAction {
+        self.get(pid).map(|process| process.actions.get(signal)).unwrap_or_default()
+    }
+
+    /// Returns whether this process's program ignores SIGTRAP. The deputy's action in the kernel does not reflect that.
+    #[must_use]
+    pub fn ignores_sigtrap(&self, pid: LocalPid) -> bool {
+        self.signal_action(pid, libc::SIGTRAP).is_ignored()
+    }
+
+    /// Returns whether the process has mapped any shared memory that stays at home.
+    #[must_use]
+    pub fn has_home_shared(&self, pid: LocalPid) -> bool {
+        self.get(pid).is_some_and(|process| process.home_shared.overlaps(&(0..u64::MAX)))
+    }
+
+    /// Returns a row for each process and each object that is home-shared in it now, with the totals since the process
+    /// became a deputy or mapped the object. Beyond a limit, rows are dropped, first those without accesses.
+    #[must_use]
+    pub fn remote_access_counts(&self) -> Vec<RemoteAccessCount> {
+        let mut rows: Vec<_> =
+            self.iter().flat_map(|process| process.home_shared.counts(process.pid)).collect();
+        if rows.len() > COUNT_ROWS_MAX {
+            rows.sort_by_key(|row| row.accesses == 0);
+            rows.truncate(COUNT_ROWS_MAX);
+        }
+        rows
+    }
+
+    /// Returns whether a `vfork` child does more than prepare its exec, so that it can learn what other processes have done.
+    #[must_use]
+    pub fn has_vfork_child_with_input(&self) -> bool {
+        self.iter().any(|process| process.is_vfork_child && process.has_taken_input)
+    }
+
+    pub(super) fn is_vfork_child(&self, pid: LocalPid) -> bool {
+        self.get(pid).is_some_and(|process| process.is_vfork_child)
+    }
+
+    pub(super) fn shares_descriptors_or_cwd(&self, pid: LocalPid) -> bool {
+        self.pids().any(|other| other != pid && kcmp::share_files_or_cwd(pid, other))
+    }
+}
+
+/// Maximum number of rows that a warden reports to its agent.
+const COUNT_ROWS_MAX: usize = 1024;
 
 /// More than the redirections of a spawn and the directories in a `PATH`.
 const SPAWN_LOOKUPS_MAX: u16 = 256;

@@ -1,17 +1,16 @@
-//! Reconciles home's records with the image of a family that is migrating, and resumes after a cancelled recall.
+//! Reconciles home's records with the image of a family that is migrating.
 
 use std::collections::HashSet;
 
 use machine::pid::LocalPid;
 use machine::sys::ptrace::SigInfo;
-use machine::sys::signal;
 use migration::back::signals::{has_queue_space, rt_signal_mask};
 use migration::travel::image::{FamilyImage, ProcessImage};
 
-use super::Deputy;
 use super::calls::work::Work;
 use super::coverage::RECEIVED_SIGNAL;
 use super::threads::Thread;
+use super::{Coverage, Deputy, Processes, Threads};
 
 /// The error for a family whose pending signals do not fit into its user's signal queue at home.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -19,26 +18,6 @@ use super::threads::Thread;
 pub struct SignalQueueFull;
 
 impl Deputy {
-    /// Cancels the family's return home: calls are executed again, and the signals held in the meantime are delivered.
-    pub fn cancel_recall(&mut self) {
-        self.is_recalled = false;
-        let mut held = std::mem::take(&mut self.held_signals);
-        for thread in self.threads.iter_mut() {
-            let process = self.processes.get(&thread.pid);
-            for info in held.take(thread.shadow.tid) {
-                let signal = SigInfo::from_bytes(&info).map_or(0, |info| info.signo());
-                if process.is_some_and(|process| process.actions.get(signal).is_caught()) {
-                    thread.signals.forward(&mut self.effects, info);
-                } else {
-                    // Let home's kernel apply the default action. This fails only if the thread is dead.
-                    let _ = signal::tgkill(thread.pid, thread.shadow.tid, signal);
-                }
-            }
-        }
-        self.relocate_robust_lists();
-        self.threads.tids().into_iter().for_each(|tid| self.start_next_work(tid));
-    }
-
     /// Describes the shadow threads that have no body thread in the image, and vice versa. The exit message of a body
     /// thread may still be in flight, and its shadow thread must exit too before the process can resume.
     #[must_use]
@@ -53,24 +32,13 @@ impl Deputy {
         shadows.map(Thread::describe).chain(unknown).collect()
     }
 
-    /// Drops the forwarded signals that the captured image shows the body to have received.
-    pub fn acknowledge_signals(&mut self, family: &FamilyImage) {
-        for thread_image in family.threads() {
-            if let Some(thread) = self.threads.get_mut(thread_image.tid.to_local_at_home())
-                && thread.signals.acknowledge(thread_image.signals_forwarded)
-            {
-                self.coverage.end(RECEIVED_SIGNAL);
-            }
-        }
-    }
-
     /// Updates the deputies' signal masks and actions to match the captured family. The latest updates may have been
     /// lost in the migration, and the next guest does not resend them.
     pub fn sync_signal_state(&mut self, family: &FamilyImage) {
         let mut updated = Vec::new();
         for process in &family.processes {
             let pid = process.pid.to_local_at_home();
-            let Some(deputy) = self.processes.get(&pid) else { continue };
+            let Some(deputy) = self.processes.get(pid) else { continue };
             let changed = deputy.actions.changes_to(process.actions.clone());
             if let Some(leader) = self.threads.get_mut(pid).filter(|_| !changed.is_empty()) {
                 for (signal, action) in changed {
@@ -103,11 +71,10 @@ impl Deputy {
     /// # Errors
     /// Fails if they would exceed `RLIMIT_SIGPENDING`.
     pub fn check_signal_queue_space(&self, family: &FamilyImage) -> Result<(), SignalQueueFull> {
-        let unacked = self.threads.iter().flat_map(|thread| thread.signals.unacked());
         let captured = family.processes.iter().flat_map(|process| {
             process.threads.iter().flat_map(|thread| &thread.pending_signals).chain(&process.pending_signals)
         });
-        let all = captured.chain(unacked).chain(self.held_signals.all());
+        let all = captured.chain(self.threads.undelivered_signals());
         let count = all.filter(|info| rt_signal_mask([*info]) != 0).count();
         // The limit is per user. A process that has exited needs no space.
         if count > 0 && self.pids().any(|pid| has_queue_space(pid, count).is_ok_and(|has_space| !has_space)) {
@@ -115,25 +82,36 @@ impl Deputy {
         }
         Ok(())
     }
+}
+
+impl Threads {
+    /// Drops the forwarded signals that the captured image shows the body to have received.
+    pub fn acknowledge_signals(&mut self, family: &FamilyImage, coverage: &mut Coverage) {
+        for thread_image in family.threads() {
+            if let Some(thread) = self.get_mut(thread_image.tid.to_local_at_home())
+                && thread.signals.acknowledge(thread_image.signals_forwarded)
+            {
+                coverage.end(RECEIVED_SIGNAL);
+            }
+        }
+    }
 
     /// Adds the unacknowledged signals, and those held since the family began to come home, to the pending signals in
     /// the image.
-    pub fn move_signals_to_image(&mut self, image: &mut ProcessImage) {
+    pub fn move_signals_to_image(&mut self, processes: &Processes, image: &mut ProcessImage) {
         // Drop the SIGSTOP and SIGCONT with which a guest warden mirrors home's job control. Their sender is 0, because
         // a body cannot see the warden.
         let is_from_warden = |info: &SigInfo| info.code() == libc::SI_USER && info.sender_pid() == 0;
         let is_mirrored =
             |info: SigInfo| matches!(info.signo(), libc::SIGSTOP | libc::SIGCONT) && is_from_warden(&info);
         image.pending_signals.retain(|info| SigInfo::from_bytes(info).is_some_and(|info| !is_mirrored(info)));
-        if let Some(process) = self.processes.get(&image.pid.to_local_at_home()) {
+        if let Some(process) = processes.get(image.pid.to_local_at_home()) {
             process.actions.add_ignored_sigtrap(&mut image.actions);
         }
         let is_single_threaded = image.threads.len() == 1;
         for thread in &mut image.threads {
             thread.pending_signals.retain(|info| SigInfo::from_bytes(info).is_some());
-            let tid = thread.tid.to_local_at_home();
-            let unacked = self.threads.get_mut(tid).map(|shadow| shadow.signals.take_unacked());
-            for info in unacked.into_iter().flatten().chain(self.held_signals.take(tid)) {
+            for info in self.take_undelivered_signals(thread.tid.to_local_at_home()) {
                 // Use the same queue that a guest would have chosen.
                 let is_for_process = SigInfo::from_bytes(&info).is_some_and(|info| info.is_for_process());
                 if is_single_threaded && is_for_process {

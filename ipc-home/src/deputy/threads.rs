@@ -1,18 +1,23 @@
 //! Home's records of the threads of a family.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use bytes::Bytes;
 use file_cache::{DescriptorChange, Reach};
 use machine::pid::LocalPid;
-use machine::sys::kcmp;
+use machine::sys::ptrace::SigInfo;
+use machine::sys::wait::Event;
+use machine::sys::{kcmp, signal};
 use migration::leave::deputize::ShadowThread;
+use migration::process::tracee::Stopped;
 use migration::travel::image::ProcessImage;
 
 use super::TraceResult;
 use super::calls::work::{Call, Work};
 use super::calls::{CallCounts, ThreadCalls};
+use super::descriptors::may_truncate_on_open;
 use super::effects::Effects;
+use super::process::Processes;
 use super::ptrace::{RobustList, Shadow};
 use super::signals::ForwardedSignals;
 
@@ -88,44 +93,55 @@ impl Thread {
     }
 }
 
-/// The threads of a family, by TID. One is taken out while its state changes, so that the others can be reached too.
+/// The threads of a family, and the stops and signals that wait for one of them.
 #[derive(Debug, Default)]
-pub struct Threads(HashMap<LocalPid, Thread>);
+pub struct Threads {
+    /// A thread is taken out while its state changes, so that the others can be reached too.
+    by_tid: HashMap<LocalPid, Thread>,
+    /// New tasks whose first stop was reported before their parent's clone event.
+    stopped_before_clone_event: HashSet<LocalPid>,
+    /// The processes that have called exec and have not been removed yet. The warden handles their stops.
+    executed: HashSet<LocalPid>,
+    /// The family is coming home, so no more calls are executed.
+    is_recalled: bool,
+    /// The `siginfo_t` of each signal that has arrived since the family started to come home, by thread.
+    held_signals: HashMap<LocalPid, Vec<Vec<u8>>>,
+}
 
 impl Threads {
     pub(super) fn insert(&mut self, thread: Thread) {
-        self.0.insert(thread.shadow.tid, thread);
+        self.by_tid.insert(thread.shadow.tid, thread);
     }
 
     pub(super) fn take(&mut self, tid: LocalPid) -> Option<Thread> {
-        self.0.remove(&tid)
+        self.by_tid.remove(&tid)
     }
 
     pub(super) fn take_where(
         &mut self,
         is_taken: impl Fn(&Thread) -> bool,
     ) -> impl Iterator<Item = (LocalPid, Thread)> {
-        self.0.extract_if(move |_, thread| is_taken(thread))
+        self.by_tid.extract_if(move |_, thread| is_taken(thread))
     }
 
     pub(super) fn get(&self, tid: LocalPid) -> Option<&Thread> {
-        self.0.get(&tid)
+        self.by_tid.get(&tid)
     }
 
     pub(super) fn get_mut(&mut self, tid: LocalPid) -> Option<&mut Thread> {
-        self.0.get_mut(&tid)
+        self.by_tid.get_mut(&tid)
     }
 
     pub(super) fn tids(&self) -> Vec<LocalPid> {
-        self.0.keys().copied().collect()
+        self.by_tid.keys().copied().collect()
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Thread> {
-        self.0.values()
+        self.by_tid.values()
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Thread> {
-        self.0.values_mut()
+        self.by_tid.values_mut()
     }
 
     pub(super) fn of_process(&self, pid: LocalPid) -> impl Iterator<Item = &Thread> {
@@ -136,16 +152,90 @@ impl Threads {
         self.iter_mut().filter(move |thread| thread.pid == pid)
     }
 
+    /// Records the first stop of a task that is not known yet.
+    pub(super) fn note_early_stop(&mut self, tid: LocalPid) {
+        self.stopped_before_clone_event.insert(tid);
+    }
+
+    /// Forgets the [early stop](Threads::note_early_stop) of a task, and returns whether there was one.
+    pub(super) fn take_early_stop(&mut self, tid: LocalPid) -> bool {
+        self.stopped_before_clone_event.remove(&tid)
+    }
+
+    pub(super) fn note_exec(&mut self, pid: LocalPid) {
+        self.executed.insert(pid);
+    }
+
+    pub(super) fn forget_exec(&mut self, pid: LocalPid) {
+        self.executed.remove(&pid);
+    }
+
+    /// Returns the processes that have called exec and have not been removed yet.
+    pub(super) fn executed(&self) -> &HashSet<LocalPid> {
+        &self.executed
+    }
+
+    pub(super) fn is_recalled(&self) -> bool {
+        self.is_recalled
+    }
+
+    pub(super) fn start_recall(&mut self) {
+        self.is_recalled = true;
+    }
+
+    /// Ends a recall, and delivers the signals that were held during it.
+    pub(super) fn cancel_recall(&mut self, effects: &mut Effects, processes: &Processes) {
+        self.is_recalled = false;
+        let mut held = std::mem::take(&mut self.held_signals);
+        for thread in self.iter_mut() {
+            for info in held.remove(&thread.shadow.tid).unwrap_or_default() {
+                let signal = SigInfo::from_bytes(&info).map_or(0, |info| info.signo());
+                if processes.signal_action(thread.pid, signal).is_caught() {
+                    thread.signals.forward(effects, info);
+                } else {
+                    // Let home's kernel apply the default action. This fails only if the thread is dead.
+                    let _ = signal::tgkill(thread.pid, thread.shadow.tid, signal);
+                }
+            }
+        }
+    }
+
+    /// If a thread stopped for delivery of a signal, holds the signal for the program at home, whether or not it has a
+    /// handler.
+    pub(super) fn hold_signal_if_any(&mut self, task: &Stopped, event: Event) {
+        if matches!(event, Event::Signal(_))
+            && let Ok(info) = task.signal_info()
+        {
+            self.held_signals.entry(task.tid()).or_default().push(info.0.to_vec());
+        }
+    }
+
+    /// Returns the signals that are unacknowledged or held.
+    pub(super) fn undelivered_signals(&self) -> impl Iterator<Item = &Vec<u8>> {
+        self.iter().flat_map(|thread| thread.signals.unacked()).chain(self.held_signals.values().flatten())
+    }
+
+    /// Removes the unacknowledged signals of a thread and then those that are held for it.
+    pub(super) fn take_undelivered_signals(&mut self, tid: LocalPid) -> impl Iterator<Item = Vec<u8>> {
+        let unacked = self.by_tid.get_mut(&tid).map(|thread| thread.signals.take_unacked());
+        unacked.into_iter().flatten().chain(self.held_signals.remove(&tid).unwrap_or_default())
+    }
+
+    /// Returns whether a thread is in an `open` that may truncate its file.
+    pub(super) fn may_be_truncating(&self) -> bool {
+        self.iter().any(|thread| thread.shadow.current_call().is_some_and(may_truncate_on_open))
+    }
+
     /// Returns whether this task belongs to the family.
     #[must_use]
     pub fn contains(&self, tid: LocalPid) -> bool {
-        self.0.contains_key(&tid)
+        self.by_tid.contains_key(&tid)
     }
 
     /// Returns the number of threads in all processes.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.0.len()
+        self.by_tid.len()
     }
 
     /// Returns the process that a thread of the family belongs to.

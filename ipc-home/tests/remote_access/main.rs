@@ -79,7 +79,8 @@ fn resent() {
     let mut expected = at(SHARED);
     expected.general[0] = 0;
     assert_eq!((executed(first), fixture.word(0)), ((5, expected), 1));
-    let counts: Vec<u64> = fixture.deputy.remote_access_counts().iter().map(|row| row.accesses).collect();
+    let counts: Vec<u64> =
+        fixture.deputy.processes.remote_access_counts().iter().map(|row| row.accesses).collect();
     assert_eq!(
         (counts, fixture.deputy.counts.executed, fixture.deputy.counts.with_side_effects),
         (vec![1], 1, 1)
@@ -119,7 +120,7 @@ fn forged() {
     fixture.seq += 1;
     fixture.send(FromBody::Unmap { seq: fixture.seq, start: READ_ONLY, end: READ_ONLY + PAGE });
     assert!(matches!(fixture.next_message(), ToBody::CallResult { result: 0, .. }));
-    assert_eq!(fixture.deputy.remote_access_counts(), []);
+    assert_eq!(fixture.deputy.processes.remote_access_counts(), []);
 }
 
 fn control_flags() {

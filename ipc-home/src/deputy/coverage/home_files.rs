@@ -17,7 +17,7 @@ use crate::deputy::memory::mounts::Mounts;
 
 /// The files of one family.
 #[derive(Debug, Default)]
-pub(crate) struct HomeFiles {
+pub struct HomeFiles {
     mounts: Mounts,
     /// The inotify instance stays open after its first use, because closing it takes milliseconds.
     inotify: Option<OwnedFd>,

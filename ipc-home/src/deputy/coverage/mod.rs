@@ -1,7 +1,8 @@
 //! Decides whether a family could continue from its recovery point.
 //!
 //! A family is *covered* until it has an *effect*: anything that home cannot take back. To others, a family that is
-//! recovered before that has only been slow. [`Coverage`] is a state machine that sees the kernel only through [`Files`].
+//! recovered before that has only been slow. Until it is [rewound](rewind), [`Coverage`] is a state machine that sees
+//! the kernel only through [`Files`].
 
 mod home_files;
 mod operation;
@@ -38,7 +39,8 @@ pub enum Uncovered {
 
 /// The effects and undoable changes of a family since its recovery point.
 #[derive(Debug)]
-pub struct Coverage {
+pub struct Coverage<F = HomeFiles> {
+    files: F,
     /// Whether the family's work is followed, which costs time for each call.
     is_enabled: bool,
     verdict: Result<(), Uncovered>,
@@ -79,9 +81,10 @@ enum Outcome {
     Opens(LocalPid),
 }
 
-impl Default for Coverage {
-    fn default() -> Coverage {
+impl<F: Files> Coverage<F> {
+    pub(super) fn new(files: F) -> Coverage<F> {
         Coverage {
+            files,
             is_enabled: false,
             verdict: Err(Uncovered::NoPoint),
             file_ranges: HashMap::new(),
@@ -91,11 +94,9 @@ impl Default for Coverage {
             change_count: 0,
         }
     }
-}
 
-impl Coverage {
     /// Starts to cover the family from this image.
-    pub(super) fn restart(&mut self, point: &FamilyImage) {
+    fn restart(&mut self, point: &FamilyImage) {
         let is_file = |vma: &&Vma| !matches!(vma.backing, Backing::Anonymous | Backing::Stack);
         let file_ranges = point.processes.iter().map(|process| {
             let ranges = process.layout.vmas.iter().filter(is_file).map(|vma| vma.start..vma.end);
@@ -138,7 +139,7 @@ impl Coverage {
     }
 
     /// Records that a thread is about to start a work item.
-    pub(super) fn on_work(&mut self, pid: LocalPid, tid: LocalPid, work: &Work, files: &mut impl Files) {
+    pub(super) fn on_work(&mut self, pid: LocalPid, tid: LocalPid, work: &Work) {
         if !self.is_enabled {
             return;
         }
@@ -146,8 +147,8 @@ impl Coverage {
         let operation = Operation::of_work(work);
         let nr = work.as_call().map_or(0, |call| call.nr);
         let undoable =
-            (self.verdict.is_ok() && operation != Operation::Query && files.shares_table(pid, tid))
-                .then(|| self.log_operation(pid, &operation, files))
+            (self.verdict.is_ok() && operation != Operation::Query && self.files.shares_table(pid, tid))
+                .then(|| self.log_operation(pid, &operation))
                 .flatten();
         let outcome = match (undoable, &operation) {
             (Some(outcome), _) => Some(outcome).filter(|outcome| *outcome != Outcome::Irrelevant),
@@ -168,13 +169,8 @@ impl Coverage {
     }
 
     /// Logs an operation of a covered family if it can be undone, and returns the meaning of its result.
-    fn log_operation(
-        &mut self,
-        pid: LocalPid,
-        operation: &Operation,
-        files: &mut impl Files,
-    ) -> Option<Outcome> {
-        let (log, descriptor) = (&mut self.log, |fd| Descriptor { pid, fd });
+    fn log_operation(&mut self, pid: LocalPid, operation: &Operation) -> Option<Outcome> {
+        let (log, files, descriptor) = (&mut self.log, &mut self.files, |fd| Descriptor { pid, fd });
         match *operation {
             // The undo closes the descriptor.
             Operation::Read(fd)
@@ -210,9 +206,9 @@ impl Coverage {
     }
 
     /// Records the raw result of a thread's call, or the size of its batch of writes.
-    pub(super) fn on_result(&mut self, tid: LocalPid, result: i64, files: &mut impl Files) {
+    pub(super) fn on_result(&mut self, tid: LocalPid, result: i64) {
         let Some(Pending { name, outcome }) = self.pending.remove(&tid) else { return };
-        let descriptions = &mut self.log.descriptions;
+        let (descriptions, files) = (&mut self.log.descriptions, &mut self.files);
         let mut is_undoable = true;
         match (outcome, u64::try_from(result)) {
             (Outcome::Receives(nr), _) if has_received_nothing(nr, result) => {}
@@ -265,7 +261,7 @@ impl Coverage {
     }
 
     /// Ends the coverage if another process has used one of the files in the log. Those in use are not checked.
-    pub(super) fn check_files(&mut self, files: &mut impl Files) {
+    pub fn check_files(&mut self) {
         let is_in_use = |index| {
             self.pending.values().any(|pending| match pending.outcome {
                 Outcome::Advances(used)
@@ -277,7 +273,8 @@ impl Coverage {
         };
         let mut idle = self.log.descriptions.iter().enumerate().filter(|(index, _)| !is_in_use(*index));
         if self.verdict.is_ok()
-            && (!idle.all(|(_, description)| description.is_as_left(files)) || files.has_seen_use())
+            && (!idle.all(|(_, description)| description.is_as_left(&mut self.files))
+                || self.files.has_seen_use())
         {
             self.end_for(Uncovered::SharedFile);
         }

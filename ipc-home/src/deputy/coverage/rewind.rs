@@ -8,29 +8,18 @@ use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS, Register
 use machine::sys::{lease, pidfd};
 use migration::travel::image::{FamilyImage, ThreadImage};
 
-use super::Uncovered;
 use super::operation::Operation;
 use super::undo_log::{Description, Descriptor};
+use super::{Coverage, Uncovered};
 use crate::channels::protocol::ProcessFd;
 use crate::deputy::Deputy;
 use crate::deputy::calls::restart::restart_code_for_signal;
 use crate::deputy::descriptors::file_class;
-use crate::deputy::threads::Thread;
+use crate::deputy::threads::{Thread, Threads};
 use crate::protocol::CallAttempt;
 use crate::syscall::futex::FutexOperation;
 
 impl Deputy {
-    /// Covers the family from this point on. It must have left home with that image, or [fit it](Deputy::fit_point).
-    pub fn start_coverage(&mut self, point: &FamilyImage) {
-        self.coverage_files.unwatch_all();
-        self.coverage.restart(point);
-    }
-
-    /// Ends the coverage if another process has used a file that the family has read or written.
-    pub fn check_covered_files(&mut self) {
-        self.coverage.check_files(&mut self.coverage_files);
-    }
-
     /// Returns whether no thread has work or a signal in flight that would keep an image from becoming a point.
     #[must_use]
     pub fn is_ready_for_point(&self) -> bool {
@@ -39,7 +28,7 @@ impl Deputy {
                 && thread.signals.unacked().next().is_none()
                 && self.can_continue_after(thread, u64::MAX)
         };
-        self.executed.is_empty() && self.threads.iter().all(is_ready)
+        self.threads.executed().is_empty() && self.threads.iter().all(is_ready)
     }
 
     /// Returns whether home has handled every message that the bodies have sent before this image was captured.
@@ -74,36 +63,44 @@ impl Deputy {
         (is_in_call || thread.shadow.is_without_work())
             && self.coverage.can_continue_after(thread.calls.tid, seq, is_in_call)
     }
+}
+
+impl Coverage {
+    /// Covers the family from this point on. It must have left home with that image, or [fit it](Deputy::fit_point).
+    pub fn start(&mut self, point: &FamilyImage) {
+        self.files.unwatch_all();
+        self.restart(point);
+    }
 
     /// Makes the coverage of a [recalled](Deputy::recall) family final, and gives its threads the deadlines of their calls
     /// in the point.
     ///
     /// # Errors
     /// Returns why the family is not covered.
-    pub fn rewind_to_point(&mut self, point: &FamilyImage) -> Result<(), Uncovered> {
+    pub fn rewind_to_point(&mut self, threads: &mut Threads, point: &FamilyImage) -> Result<(), Uncovered> {
         let deadlines: HashMap<_, _> = point
             .threads()
             .filter_map(|thread| Some((thread.tid.to_local_at_home(), thread.deadline?)))
             .collect();
-        for thread in self.threads.iter_mut() {
-            self.coverage.end_without_result(thread.calls.tid);
+        for thread in threads.iter_mut() {
+            self.end_without_result(thread.calls.tid);
             thread.calls.deadline = deadlines.get(&thread.calls.tid).copied();
         }
-        self.check_covered_files();
-        self.coverage.check()
+        self.check_files();
+        self.check()
     }
 
-    /// Takes back what a [rewound](Deputy::rewind_to_point) family has done to files. Its own threads make the changes, so
+    /// Takes back what a [rewound](Coverage::rewind_to_point) family has done to files. Its own threads make the changes, so
     /// they need no more rights than it has.
     ///
     /// # Errors
     /// Fails if another process has used one of the files, or if a call fails.
-    pub fn undo_file_changes(&mut self) -> Result<(), Uncovered> {
+    pub fn undo_file_changes(&mut self, threads: &mut Threads) -> Result<(), Uncovered> {
         let _leases = self.lease_appended_files()?;
-        let log = std::mem::take(&mut self.coverage.log);
+        let log = std::mem::take(&mut self.log);
         for Description { descriptor, before, offset, appended_size } in log.descriptions {
             if appended_size.is_some_and(|size| size != before.size) {
-                self.call_on(descriptor, libc::SYS_ftruncate, [before.size, 0])
+                call_on(threads, descriptor, libc::SYS_ftruncate, [before.size, 0])
                     .ok_or(Uncovered::UndoFailed)?;
             }
             // A relative seek shows whether another process has moved the offset since the check.
@@ -112,14 +109,14 @@ impl Deputy {
                 false => [before.offset.wrapping_sub(offset), libc::SEEK_CUR as u64],
             };
             if offset != before.offset
-                && self.call_on(descriptor, libc::SYS_lseek, target) != Some(before.offset)
+                && call_on(threads, descriptor, libc::SYS_lseek, target) != Some(before.offset)
             {
                 return Err(Uncovered::UndoFailed);
             }
         }
         for descriptor in log.opened {
             // The family may have closed it itself. A thread that has died fails its restoration.
-            self.call_on(descriptor, libc::SYS_close, [0, 0]);
+            call_on(threads, descriptor, libc::SYS_close, [0, 0]);
         }
         Ok(())
     }
@@ -127,40 +124,40 @@ impl Deputy {
     /// Returns the descriptors whose offset or size a recovery would change.
     #[must_use]
     pub fn descriptors_to_undo(&self) -> Vec<ProcessFd> {
-        let changed = self.coverage.log.descriptions.iter().filter(|file| {
+        let changed = self.log.descriptions.iter().filter(|file| {
             file.offset != file.before.offset
                 || file.appended_size.is_some_and(|size| size != file.before.size)
         });
         changed.map(|file| ProcessFd { pid: file.descriptor.pid.get(), fd: file.descriptor.fd }).collect()
     }
 
-    /// Returns whether [`Deputy::undo_file_changes`] would succeed now. The family is no longer covered if not.
+    /// Returns whether [`Coverage::undo_file_changes`] would succeed now. The family is no longer covered if not.
     pub fn can_undo_file_changes(&mut self) -> bool {
         self.lease_appended_files().is_ok()
     }
 
     /// Checks that no other process has used the family's files, and keeps others from opening those that it has written.
     fn lease_appended_files(&mut self) -> Result<Vec<SoleAccess>, Uncovered> {
-        let appended = self.coverage.log.descriptions.iter().filter(|file| file.appended_size.is_some());
+        let appended = self.log.descriptions.iter().filter(|file| file.appended_size.is_some());
         let leases: Option<Vec<_>> = appended.map(|file| SoleAccess::take(file.descriptor)).collect();
         match leases {
-            Some(_) => self.check_covered_files(),
-            None => self.coverage.end_for(Uncovered::SharedFile),
+            Some(_) => self.check_files(),
+            None => self.end_for(Uncovered::SharedFile),
         }
-        self.coverage.check().map(|()| leases.unwrap_or_default())
+        self.check().map(|()| leases.unwrap_or_default())
     }
+}
 
-    /// Makes the parked leader of a descriptor's process execute a call on it. Returns the result unless the call fails.
-    fn call_on(
-        &mut self,
-        Descriptor { pid, fd }: Descriptor,
-        nr: i64,
-        [second, third]: [u64; 2],
-    ) -> Option<u64> {
-        let args = [fd.cast_unsigned().into(), second, third];
-        let shadow = &mut self.threads.get_mut(pid)?.shadow;
-        shadow.inject_keeping_stop(false, |injector| injector.call(nr, args)).ok()?.ok()
-    }
+/// Makes the parked leader of a descriptor's process execute a call on it. Returns the result unless the call fails.
+fn call_on(
+    threads: &mut Threads,
+    Descriptor { pid, fd }: Descriptor,
+    nr: i64,
+    [second, third]: [u64; 2],
+) -> Option<u64> {
+    let args = [fd.cast_unsigned().into(), second, third];
+    let shadow = &mut threads.get_mut(pid)?.shadow;
+    shadow.inject_keeping_stop(false, |injector| injector.call(nr, args)).ok()?.ok()
 }
 
 fn restart_code_of_blocked_call(pid: LocalPid, nr: u32, registers: &Registers) -> i64 {

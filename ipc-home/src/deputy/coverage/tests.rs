@@ -58,8 +58,7 @@ impl Files for FakeFiles {
 
 /// A covered process with a file at 0x2000 and anonymous memory at 0x4000.
 struct Process {
-    coverage: Coverage,
-    files: FakeFiles,
+    coverage: Coverage<FakeFiles>,
     seq: u64,
 }
 
@@ -74,8 +73,6 @@ impl Process {
         };
         let mut process = ProcessImage { pid: pid().to_home_pid_at_home(), ..ProcessImage::default() };
         process.layout.vmas = vec![vma(0x2000, Backing::HomeFile), vma(0x4000, Backing::Anonymous)];
-        let mut coverage = Coverage::default();
-        coverage.restart(&FamilyImage { processes: vec![process] });
         let output = FileState {
             is_directory: false,
             offset: 10,
@@ -84,15 +81,14 @@ impl Process {
             reveals_readers: true,
         };
         let states = [output, FileState { size: 1000, reveals_readers: false, ..output }];
-        Process {
-            coverage,
-            files: FakeFiles { states, has_lock: false, is_watching: false, is_used: false },
-            seq: 0,
-        }
+        let mut coverage =
+            Coverage::new(FakeFiles { states, has_lock: false, is_watching: false, is_used: false });
+        coverage.restart(&FamilyImage { processes: vec![process] });
+        Process { coverage, seq: 0 }
     }
 
     fn work(&mut self, work: &Work) {
-        self.coverage.on_work(pid(), pid(), work, &mut self.files);
+        self.coverage.on_work(pid(), pid(), work);
     }
 
     fn start(&mut self, nr: i64, args: [i32; 3]) {
@@ -103,7 +99,7 @@ impl Process {
     }
 
     fn finish(&mut self, result: i64) {
-        self.coverage.on_result(pid(), result, &mut self.files);
+        self.coverage.on_result(pid(), result);
     }
 
     fn call(&mut self, nr: i64, args: [i32; 3], result: i64) {
@@ -112,7 +108,7 @@ impl Process {
     }
 
     fn verdict(&mut self) -> Result<(), Uncovered> {
-        self.coverage.check_files(&mut self.files);
+        self.coverage.check_files();
         self.coverage.check()
     }
 }
@@ -203,7 +199,7 @@ fn the_file_mappings_of_the_point_must_stay() {
 fn a_new_descriptor_can_be_used_and_closed_unless_its_process_has_a_lock() {
     for has_lock in [false, true] {
         let mut process = Process::new();
-        process.files.has_lock = has_lock;
+        process.coverage.files.has_lock = has_lock;
         process.call(libc::SYS_open, [0; 3], NEW.into());
         process.call(libc::SYS_read, [NEW, 0, 0], 5);
         process.call(libc::SYS_close, [NEW, 0, 0], 0);
@@ -216,11 +212,11 @@ fn a_write_is_an_effect_unless_it_is_at_the_end_of_a_file_that_nobody_reads() {
     let mut process = Process::new();
     process.call(libc::SYS_write, [OUTPUT, 0, 0], 0);
     assert_eq!(process.verdict(), Ok(()));
-    process.files.is_used = true;
+    process.coverage.files.is_used = true;
     assert_eq!(process.verdict(), Err(Uncovered::SharedFile));
 
     let mut process = Process::new();
-    process.files.state(OUTPUT).size = 11;
+    process.coverage.files.state(OUTPUT).size = 11;
     process.call(libc::SYS_write, [OUTPUT, 0, 0], 1);
     assert_eq!(process.verdict(), Err(Uncovered::Effect("write")));
 }
@@ -261,8 +257,8 @@ proptest! {
         always_appends: bool,
     ) {
         let (mut process, mut is_shared) = (Process::new(), false);
-        process.files.state(OUTPUT).always_appends = always_appends;
-        let at_point = process.files.states;
+        process.coverage.files.state(OUTPUT).always_appends = always_appends;
+        let at_point = process.coverage.files.states;
         process.call(libc::SYS_read, [INPUT, 0, 0], 0);
         process.call(libc::SYS_write, [OUTPUT, 0, 0], 0);
         for (kind, count) in steps {
@@ -277,7 +273,7 @@ proptest! {
                 4 => process.work(&Work::DescriptorChange(DescriptorChange::Seek(INPUT, bytes))),
                 _ => is_shared = true,
             }
-            let [output, input] = &mut process.files.states;
+            let [output, input] = &mut process.coverage.files.states;
             match kind {
                 0..=2 | 5 => (output.size, output.offset) = (output.size + bytes, output.size + bytes),
                 4 => input.offset = bytes,

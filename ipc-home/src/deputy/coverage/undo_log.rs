@@ -10,14 +10,14 @@ use machine::pid::LocalPid;
 
 /// A descriptor of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Descriptor {
+pub struct Descriptor {
     pub(super) pid: LocalPid,
     pub(super) fd: i32,
 }
 
 /// A regular file or directory whose reads consume nothing, as seen through one descriptor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FileState {
+pub struct FileState {
     pub(super) is_directory: bool,
     pub(super) offset: u64,
     pub(super) size: u64,
@@ -28,7 +28,7 @@ pub(crate) struct FileState {
 }
 
 /// The log's view of the kernel.
-pub(crate) trait Files {
+pub trait Files {
     /// Returns `None` for any other kind of file, and for a descriptor that is not open.
     fn inspect(&mut self, descriptor: Descriptor) -> Option<FileState>;
     /// Returns whether two descriptors share their offset.

@@ -6,35 +6,35 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use file_cache::{CHUNK_BYTES, Chunk, Reach};
 use machine::pid::LocalPid;
-use machine::sys::kcmp;
 use rustix::fs::{OFlags, fcntl_getfl};
 
 use crate::deputy::Deputy;
-use crate::deputy::effects::Effect;
 use crate::deputy::memory::content_keys::has_version;
-use crate::protocol::ToBody;
+use crate::deputy::process::Process;
 use crate::store::ContentKey;
+
+impl Process {
+    /// Reads a part of a file that the program could read itself, without moving its offset. Also returns `key` if that
+    /// names the content.
+    pub(crate) fn read_chunk(
+        &mut self,
+        chunk: &Chunk,
+        key: Option<ContentKey>,
+    ) -> Option<(Bytes, Option<ContentKey>)> {
+        let (data, file) = self.in_warden.read_ahead(self.pid, chunk.fd, chunk.offset, CHUNK_BYTES)?;
+        // The descriptor can be replaced at any time, so only the file that was read can vouch for the key.
+        Some((data.into(), key.filter(|key| has_version(file.metadata(), key))))
+    }
+}
 
 impl Deputy {
     /// Duplicates a readable descriptor of a regular file on a local file system, if no other thread's call can affect it.
     pub fn file_for_snapshot(&mut self, tid: LocalPid, fd: i32) -> Option<File> {
         let is_undisturbed = |pid: &_| self.threads.is_undisturbed(*pid, tid, Reach::descriptor(fd));
         let pid = self.threads.process_of(tid).filter(is_undisturbed)?;
-        let file = self.processes.get_mut(&pid)?.in_warden.duplicate(pid, fd)?;
+        let file = self.processes.get_mut(pid)?.in_warden.duplicate(pid, fd)?;
         let flags = fcntl_getfl(&file).ok()?;
         (!flags.intersects(OFlags::WRONLY | OFlags::PATH | OFlags::DIRECT)).then_some(file)
-    }
-
-    /// Sends a part of a file that the program could read itself, without moving its offset.
-    pub(crate) fn send_chunk(&mut self, tid: LocalPid, chunk: Chunk, key: Option<ContentKey>) {
-        let pid = self.threads.process_of(tid).filter(|_| !self.policy.is_confined());
-        let read = pid.and_then(|pid| {
-            self.processes.get_mut(&pid)?.in_warden.read_ahead(pid, chunk.fd, chunk.offset, CHUNK_BYTES)
-        });
-        // The descriptor can be replaced at any time, so only the file that was read can vouch for the key.
-        let key = key.filter(|key| read.as_ref().is_some_and(|(_, file)| has_version(file.metadata(), key)));
-        let tail = read.map(|(data, _)| Bytes::from(data)).unwrap_or_default();
-        self.effects.push_back(Effect::SendToBody { tid, message: ToBody::FileChunk(chunk, key), tail });
     }
 
     /// Returns the key of a file from [`Deputy::file_for_snapshot`], whose snapshot has just been taken.
@@ -50,11 +50,7 @@ impl Deputy {
             thread.calls.queue.is_empty()
                 && thread.shadow.current_call().is_none()
                 && self.threads.is_undisturbed(thread.pid, tid, Reach::TABLE)
-                && !self.shares_descriptors_or_cwd(thread.pid)
+                && !self.processes.shares_descriptors_or_cwd(thread.pid)
         })
-    }
-
-    pub(crate) fn shares_descriptors_or_cwd(&self, pid: LocalPid) -> bool {
-        self.pids().any(|other| other != pid && kcmp::share_files_or_cwd(pid, other))
     }
 }

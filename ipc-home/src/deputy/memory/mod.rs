@@ -175,9 +175,9 @@ impl MappedObjects {
         pid: LocalPid,
         address: i64,
     ) -> MappingKind {
-        let ids = processes.values().flat_map(|process| process.home_shared.mapped_objects());
+        let ids = processes.iter().flat_map(|process| process.home_shared.mapped_objects());
         let family = MappingFamily {
-            pids: processes.keys().copied().collect(),
+            pids: processes.pids().collect(),
             home_shared_ids: ids.collect(),
             is_confined: policy.is_confined(),
         };

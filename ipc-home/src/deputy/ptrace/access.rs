@@ -8,22 +8,25 @@
 //! | a signal for the program | It is forwarded or left to the kernel, and the thread continues. |
 //! | a fault | It is suppressed, and the instructions so far are the result. The program repeats it at home. |
 //! | a job control stop | The instructions so far are the result, so that a migration need not wait for SIGCONT. |
+//!
+//! The thread takes the registers of the access. A return home overwrites all of them.
 
 use std::os::unix::fs::FileExt;
 
-use instructions::{CpuState, Translation};
-use machine::sys::ptrace::{self, FAULT_SIGNALS, Registers, ResumeMode, SigInfo};
-use machine::sys::signal::{self, in_set};
+use instructions::{CpuState, STATUS_FLAGS, Translation, VectorState};
+use machine::sys::ptrace::{self, FAULT_SIGNALS, NO_CALL, Registers, ResumeMode, SigInfo};
+use machine::sys::signal::in_set;
 use machine::sys::wait::Event;
 use migration::process::reserved_region::THREAD_CODE_OFFSET;
 use migration::process::tracee::{Stopped, TraceError, kill_tracee};
 
-use super::access_registers::{load_vector_registers, read_state, to_registers};
+use super::stops::StopContext;
 use super::{DeputyMemory, Shadow, ShadowState};
+use crate::deputy::TraceResult;
 use crate::deputy::effects::Effects;
 use crate::deputy::threads::Thread;
-use crate::deputy::{Deputy, TraceResult};
 use crate::protocol::AccessOutcome;
+use crate::register_layout::{FXSAVE_BYTES, general, vector_state, with_general, with_vector_state};
 
 /// A remote access in progress.
 #[derive(Debug)]
@@ -64,7 +67,6 @@ impl Access {
         effects: &mut Effects,
         thread: &mut Thread,
         task: &Stopped,
-
         outcome: AccessOutcome,
     ) -> TraceResult {
         thread.calls.reply_access(effects, self.seq, outcome);
@@ -103,45 +105,21 @@ impl Shadow {
     }
 }
 
-impl Deputy {
-    /// Waits until a thread has ended its access or its batch of writes, if it is in one.
-    ///
-    /// # Errors
-    /// Fails if the thread dies, or if it does not stop in time. In that case it keeps its state.
-    pub(super) fn wait_for_uninterruptible_work(&mut self, thread: &mut Thread) -> TraceResult {
-        while let ShadowState::InAccess(task, _) | ShadowState::InWrite(task, _) = &thread.shadow.state {
-            let event = self.tracer.waiter.wait_event(task);
-            if matches!(event, Err(TraceError::Died(_))) {
-                thread.shadow.state = ShadowState::Lost;
-            }
-            let event = event?;
-            thread.shadow.state = match thread.shadow.take_state() {
-                ShadowState::InAccess(task, access) => {
-                    self.on_access_stop(thread, task.stopped(), access, event)?
-                }
-                ShadowState::InWrite(task, write) => {
-                    self.on_write_stop(thread, task.stopped(), write, event)?
-                }
-                other => other,
-            };
-        }
-        Ok(())
-    }
-
+impl Thread {
     /// Handles a stop of a thread that is in an access, and returns its next state.
     pub(super) fn on_access_stop(
         &mut self,
-        thread: &mut Thread,
+        cx: &mut StopContext<'_>,
         task: Stopped,
         mut access: Box<Access>,
         event: Event,
     ) -> TraceResult<ShadowState> {
         let mut delivered = 0;
         match event {
-            Event::Exec => return Ok(self.on_exec(thread, task)),
-            Event::Stop(libc::SIGTRAP) => thread.signals.on_job_continued(&mut self.effects),
+            Event::Exec => return Ok(self.on_exec(cx, task)),
+            Event::Stop(libc::SIGTRAP) => self.signals.on_job_continued(cx.effects),
             Event::Stop(_) => {
-                self.on_job_control_stop(thread);
+                self.on_job_control_stop(cx);
                 let registers = task.registers()?;
                 // The kernel reports this stop ahead of a fault or trap, which must not stay pending.
                 if let Some(rip_offset) = access.partial_rip_offset(&registers)
@@ -151,23 +129,23 @@ impl Deputy {
                         0 => AccessOutcome::Retry,
                         _ => access.executed(&task, &registers, rip_offset)?,
                     };
-                    access.answer(&mut self.effects, thread, &task, outcome)?;
-                    self.tracer.prepare_syscall(&task, libc::SYS_pause, [0; 6])?;
-                    return Ok(self.enter_group_stop(thread, task, None));
+                    access.answer(cx.effects, self, &task, outcome)?;
+                    self.shadow.tracer.prepare_syscall(&task, libc::SYS_pause, [0; 6])?;
+                    return Ok(self.enter_group_stop(cx, task, None));
                 }
             }
             Event::Signal(signal) => {
                 let (registers, info) = (task.registers()?, task.signal_info()?);
                 if signal == libc::SIGTRAP && access.has_trapped(&registers) {
-                    return self.on_access_trap(thread, task, &access, (&registers, &info));
+                    return self.on_access_trap(cx, task, &access, (&registers, &info));
                 }
                 if signal != libc::SIGTRAP && info.is_fault() {
                     access.is_mask_changed = true;
-                    return self.on_access_fault(thread, task, &access, (&registers, signal));
+                    return self.on_access_fault(cx, task, &access, (&registers, signal));
                 }
-                delivered = self.pass_on_signal(thread, &task, &info);
+                delivered = self.pass_on_signal(cx, &task, &info);
                 access.signal_stops += 1;
-                if access.signal_stops >= SIGNAL_STOPS_MAX || !thread.signals.has_capacity() {
+                if access.signal_stops >= SIGNAL_STOPS_MAX || !self.signals.has_capacity() {
                     task.set_signal_mask(u64::MAX)?;
                     access.is_mask_changed = true;
                 }
@@ -179,43 +157,39 @@ impl Deputy {
 
     fn on_access_trap(
         &mut self,
-        thread: &mut Thread,
+        cx: &mut StopContext<'_>,
         task: Stopped,
         access: &Access,
         (registers, info): (&Registers, &SigInfo),
     ) -> TraceResult<ShadowState> {
-        // The kernel merges the trap with a SIGTRAP that is pending for the thread.
-        if self.pass_on_signal(thread, &task, info) != 0 {
-            // This fails only if the thread has died.
-            let _ = signal::tgkill(thread.pid, task.tid(), libc::SIGTRAP);
-        }
-        let rip_offset = access.translation.exit_rip_offset(registers.rsp).ok_or_else(|| derailed(thread))?;
-        access.answer(&mut self.effects, thread, &task, access.executed(&task, registers, rip_offset)?)?;
-        Ok(park_after_uninterruptible_work(thread, task))
+        self.pass_on_trap(cx, &task, info);
+        let rip_offset = access.translation.exit_rip_offset(registers.rsp).ok_or_else(|| derailed(self))?;
+        access.answer(cx.effects, self, &task, access.executed(&task, registers, rip_offset)?)?;
+        Ok(park_after_uninterruptible_work(self, task))
     }
 
     fn on_access_fault(
         &mut self,
-        thread: &mut Thread,
+        cx: &mut StopContext<'_>,
         task: Stopped,
         access: &Access,
         (registers, signal): (&Registers, i32),
     ) -> TraceResult<ShadowState> {
-        let outcome = match access.partial_rip_offset(registers).ok_or_else(|| derailed(thread))? {
+        let outcome = match access.partial_rip_offset(registers).ok_or_else(|| derailed(self))? {
             0 => AccessOutcome::NeedsHome,
             rip_offset => access.executed(&task, registers, rip_offset)?,
         };
-        access.answer(&mut self.effects, thread, &task, outcome)?;
-        thread.shadow.state = ShadowState::Parked(task);
+        access.answer(cx.effects, self, &task, outcome)?;
+        self.shadow.state = ShadowState::Parked(task);
         // A fault resets an ignored signal to its default action.
-        let action = self.signal_action(thread.pid, signal);
+        let action = cx.processes.signal_action(self.pid, signal);
         if action.is_ignored()
-            && let Some(process) = self.processes.get(&thread.pid)
+            && let Some(process) = cx.processes.get(self.pid)
         {
-            thread.shadow.set_sigaction(&process.memory, signal, action)?;
+            self.shadow.set_sigaction(&process.memory, signal, action)?;
         }
-        let task = thread.shadow.take_parked()?;
-        Ok(park_after_uninterruptible_work(thread, task))
+        let task = self.shadow.take_parked()?;
+        Ok(park_after_uninterruptible_work(self, task))
     }
 }
 
@@ -235,6 +209,30 @@ fn derailed(thread: &Thread) -> TraceError {
     kill_tracee(pid);
     TraceError::Died(tid)
 }
+
+/// Returns the registers for running a translation at `rip`. The segments are those of `base`, and the guest chooses
+/// none of the flags that control the CPU, such as TF, DF and AC.
+fn to_registers(state: &CpuState, rip: u64, base: &Registers) -> Registers {
+    let eflags = INITIAL_FLAGS | state.flags & STATUS_FLAGS;
+    Registers { rip, eflags, rsp: 0, orig_rax: NO_CALL, ..with_general(*base, state.general) }
+}
+
+/// Returns the state with which the program continues, given its state `before` the access.
+fn read_state(task: &Stopped, registers: &Registers, before: &CpuState) -> TraceResult<CpuState> {
+    let general = general(&Registers { rsp: before.general[RSP_INDEX], ..*registers });
+    let flags = before.flags & !STATUS_FLAGS | registers.eflags & STATUS_FLAGS;
+    let vector = before.vector.is_some().then(|| task.fxstate()).transpose()?.as_ref().map(vector_state);
+    Ok(CpuState { general, flags, vector })
+}
+
+/// Sets the SSE registers. No admitted instruction uses the x87 registers, which become zero.
+fn load_vector_registers(task: &Stopped, vector: &VectorState) -> TraceResult {
+    task.set_fxstate(&with_vector_state([0; FXSAVE_BYTES], vector))
+}
+
+/// The flags of a new process: IF, and the bit that is always set.
+const INITIAL_FLAGS: u64 = 0x202;
+const RSP_INDEX: usize = 4;
 
 const INT3: u8 = 0xcc;
 

@@ -5,36 +5,42 @@ use machine::procfs;
 use migration::process::tracee::{Running, Stopped};
 
 use super::{Shadow, ShadowState};
-use crate::deputy::Deputy;
-use crate::deputy::threads::Thread;
+use crate::deputy::process::Processes;
+use crate::deputy::threads::{Thread, Threads};
 
-impl Deputy {
+impl Threads {
     /// Handles the ptrace event of a clone in progress by registering the new task.
-    pub(super) fn on_clone(&mut self, parent: &Thread, task: &Stopped, flags: u64) {
+    pub(super) fn on_clone(
+        &mut self,
+        processes: &mut Processes,
+        parent: &Thread,
+        task: &Stopped,
+        flags: u64,
+    ) {
         let Ok(Ok(tid)) = task.event_message().map(u32::try_from) else { return };
         let tid = LocalPid::new(tid);
         let is_process = !procfs::has_thread(parent.pid, tid);
         let pid = if is_process { tid } else { parent.pid };
         let state = ShadowState::Idle(Running::attached(tid));
-        let shadow =
-            Shadow::new(self.tracer.clone(), tid, parent.shadow.slot, parent.shadow.signal_mask, state);
+        let Shadow { tracer, slot, signal_mask, .. } = &parent.shadow;
+        let shadow = Shadow::new(tracer.clone(), tid, *slot, *signal_mask, state);
         let mut child = Thread::new(pid, shadow);
         if is_process {
-            let Some(process) = self.processes.get(&parent.pid) else { return };
-            let Ok(forked) = process.after_fork(tid, parent.shadow.slot, flags & CLONE_VFORK != 0) else {
+            let Some(process) = processes.get(parent.pid) else { return };
+            let Ok(forked) = process.after_fork(tid, *slot, flags & CLONE_VFORK != 0) else {
                 return;
             };
-            self.processes.insert(tid, forked);
-        } else if let Some(process) = self.processes.get_mut(&pid) {
+            processes.insert(forked);
+        } else if let Some(process) = processes.get_mut(pid) {
             // The slots can run out if several threads were being created when the last one was taken. The child's
             // first call then has no buffer, and the family is terminated instead of continuing incorrectly.
             child.shadow.slot = process.memory.slots.allocate().unwrap_or(u32::MAX);
             child.shadow.is_slot_mapped = false;
         }
-        if self.stopped_before_clone_event.remove(&tid) {
+        if self.take_early_stop(tid) {
             child.shadow.state = ShadowState::Parked(Running::attached(tid).stopped());
         }
-        self.threads.insert(child);
+        self.insert(child);
     }
 }
 

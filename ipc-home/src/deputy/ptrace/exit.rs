@@ -54,17 +54,17 @@ impl Deputy {
     /// Handles the exit of a shadow thread.
     pub(super) fn on_task_exit(&mut self, tid: LocalPid, event: Event) {
         tracing::debug!(%tid, ?event, "a shadow thread exited");
-        self.stopped_before_clone_event.remove(&tid);
-        self.executed.remove(&tid);
+        self.threads.take_early_stop(tid);
+        self.threads.forget_exec(tid);
         // The kernel reports the leader's exit last, so that event marks the exit of the process.
-        let is_process = self.processes.remove(&tid).is_some();
+        let is_process = self.processes.remove(tid).is_some();
         if !is_process && !self.threads.contains(tid) {
             self.effects.push_back(Effect::OtherTraceeExited { tid });
         }
         let has_exited = |thread: &Thread| thread.shadow.tid == tid || is_process && thread.pid == tid;
         for (tid, thread) in self.threads.take_where(has_exited) {
             self.coverage.on_thread_gone(tid);
-            if let Some(process) = self.processes.get_mut(&thread.pid) {
+            if let Some(process) = self.processes.get_mut(thread.pid) {
                 process.memory.slots.release(thread.shadow.slot);
             }
             if !is_process && !thread.robust_list.head.is_unused() {
@@ -84,7 +84,7 @@ impl Deputy {
         let _ = self.stop_all_threads();
         if let Some(signal) = signal {
             for pid in self.threads.awaiting_signal(signal) {
-                if let Some(process) = self.processes.get_mut(&pid)
+                if let Some(process) = self.processes.get_mut(pid)
                     && let Some(mut leader) = self.threads.take(pid)
                 {
                     let _ = leader.shadow.kill_with_signal(process, signal);
@@ -92,8 +92,8 @@ impl Deputy {
                 }
             }
         }
-        for pid in self.processes.keys() {
-            if let Some(Thread { shadow, .. }) = self.threads.get_mut(*pid)
+        for pid in self.processes.pids() {
+            if let Some(Thread { shadow, .. }) = self.threads.get_mut(pid)
                 && (!shadow.is_dying || shadow.is_parked())
             {
                 // A thread that is not parked or has died is left as lost.

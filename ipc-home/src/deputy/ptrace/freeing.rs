@@ -11,7 +11,7 @@ use migration::process::tracee::{Stopped, TraceError};
 use super::halt::with_registers_saved;
 use super::{Shadow, ShadowState, Tracer};
 use crate::deputy::threads::{Thread, Threads};
-use crate::deputy::{Deputy, TraceResult};
+use crate::deputy::{Deputy, Processes, TraceResult};
 use crate::syscall::at_home::{PtraceStopEffect, stop_effect};
 
 /// Progress of freeing, in small steps, the memory that a deputy no longer needs because it has migrated with the body.
@@ -82,7 +82,8 @@ impl Deputy {
     /// Uses an idle thread if there is one. If all threads stay in calls, the body is blocked too, so a call that can
     /// be restarted transparently is interrupted. That restarts its timeout.
     pub(super) fn free_due_memory(&mut self, now: Instant) -> Option<Instant> {
-        let (pid, &MemoryFreeProgress { next_step_at: due, started_at, .. }) = self.next_process_to_free()?;
+        let (pid, &MemoryFreeProgress { next_step_at: due, started_at, .. }) =
+            next_process_to_free(&self.processes)?;
         if now < due {
             return Some(due);
         }
@@ -93,31 +94,26 @@ impl Deputy {
             }
             _ => false,
         };
-        if let Some(process) = self.processes.get_mut(&pid) {
+        if let Some(process) = self.processes.get_mut(pid) {
             process.memory.freeing.schedule_next(has_progressed);
         }
-        self.next_process_to_free().map(|(_, freeing)| freeing.next_step_at)
-    }
-
-    /// Returns the process whose next step of freeing memory is due first.
-    fn next_process_to_free(&self) -> Option<(LocalPid, &MemoryFreeProgress)> {
-        let all = self.processes.iter().map(|(pid, process)| (*pid, &process.memory.freeing));
-        all.filter(|(_, freeing)| !freeing.unused.is_empty()).min_by_key(|(_, freeing)| freeing.next_step_at)
+        next_process_to_free(&self.processes).map(|(_, freeing)| freeing.next_step_at)
     }
 
     /// Stops a shadow thread and makes it free the deputy's copy of the migrated memory for up to `budget`. Returns
     /// false if the thread could not be stopped.
     fn stop_and_free_memory(&mut self, pid: LocalPid, tid: LocalPid, budget: Duration) -> bool {
-        // The record stays in the process, because a queued `mmap` may start before and after the step, and checks it.
-        let free = |deputy: &mut Deputy, task| match deputy.processes.get_mut(&pid) {
-            Some(process) => {
-                inject_freeing_calls(&mut process.memory.freeing.unused, &deputy.tracer, task, budget)
-            }
-            None => Ok(task),
-        };
-        let freed = self.stop_and_take_thread(tid).and_then(|halted| match halted {
-            Some(halted) => self.with_stopped_thread(halted, free).map(|()| true),
-            None => Ok(false),
+        let freed = self.stop_and_take_thread(tid).and_then(|halted| {
+            let Some((mut thread, task, call)) = halted else { return Ok(false) };
+            // The record stays in the process, because a queued `mmap` may start before and after the step, and checks it.
+            let done = thread.run_while_stopped(task, call, |task| match self.processes.get_mut(pid) {
+                Some(process) => {
+                    inject_freeing_calls(&mut process.memory.freeing.unused, &self.tracer, task, budget)
+                }
+                None => Ok(task),
+            });
+            self.reinsert_thread(thread);
+            done.map(|()| true)
         });
         freed.unwrap_or_else(|error| {
             tracing::debug!(%pid, %tid, %error, "cannot free a deputy's unused memory now");
@@ -129,11 +125,17 @@ impl Deputy {
     pub fn mark_memory_unmapped(&mut self, pid: LocalPid) {
         // Pages that are newer than the recovery point may be written to its addresses from now on.
         self.coverage.end("an unfinished migration home");
-        if let Some(process) = self.processes.get_mut(&pid) {
+        if let Some(process) = self.processes.get_mut(pid) {
             process.memory.freeing = MemoryFreeProgress::new(DeferredUnmaps::default());
             process.memory.list_head_pages.clear();
         }
     }
+}
+
+/// Returns the process whose next step of freeing memory is due first.
+fn next_process_to_free(processes: &Processes) -> Option<(LocalPid, &MemoryFreeProgress)> {
+    let all = processes.iter().map(|process| (process.pid, &process.memory.freeing));
+    all.filter(|(_, freeing)| !freeing.unused.is_empty()).min_by_key(|(_, freeing)| freeing.next_step_at)
 }
 
 /// Chooses a thread to free memory with, and returns its TID and whether it is idle.

@@ -8,6 +8,7 @@ use migration::process::short_count::{ShortCount, repeat_call};
 use migration::process::tracee::{Running, Stopped, TraceError, Waiter};
 
 use super::ShadowState;
+use super::stops::StopOutcome;
 use crate::deputy::calls::work::Call;
 use crate::deputy::threads::Thread;
 use crate::deputy::{Deputy, TraceResult};
@@ -30,39 +31,14 @@ impl Deputy {
         // again.
         for _ in 0..STOP_ATTEMPTS_MAX {
             for tid in self.threads.by_stop_cost(pid) {
-                let Some(halted) = self.stop_and_take_thread(tid)? else { continue };
-                return self.with_stopped_thread(halted, |_, task| work(task));
+                let Some((mut thread, task, call)) = self.stop_and_take_thread(tid)? else { continue };
+                let done = thread.run_while_stopped(task, call, work);
+                self.reinsert_thread(thread);
+                return done;
             }
         }
         tracing::debug!(%pid, states = ?self.threads.describe(), "no shadow thread could be stopped");
         Err(TraceError::Died(pid).into())
-    }
-
-    /// Runs `work` on a thread that [`Deputy::stop_and_take_thread`] has returned, and then lets it continue with its
-    /// queued work.
-    pub(super) fn with_stopped_thread<E: From<TraceError>>(
-        &mut self,
-        (mut thread, task, call): HaltedThread,
-        work: impl FnOnce(&mut Deputy, Stopped) -> Result<Stopped, E>,
-    ) -> Result<(), E> {
-        let (tid, waiter) = (task.tid(), self.tracer.waiter.clone());
-        let (task, done) = with_registers_saved(&waiter, task, |task| work(self, task));
-        if thread.signals.is_job_stopped() || (thread.shadow.is_aborting_call && call.is_some()) {
-            // Injection ended the thread's previous stop, so make the kernel report it again. This fails only if the
-            // thread is dead.
-            let _ = ptrace::interrupt(tid);
-        }
-        thread.shadow.state = match (task, call) {
-            (None, _) => ShadowState::Lost,
-            (Some(task), None) => thread.shadow.park(task),
-            (Some(task), Some(mut call)) => {
-                call.hide_stop(thread.pid, &task);
-                task.resume(ResumeMode::Cont, 0)
-                    .map_or(ShadowState::Lost, |task| ShadowState::InCall(task, call))
-            }
-        };
-        self.reinsert_thread(thread);
-        done
     }
 
     /// Stops a thread and removes it from the table. Returns it with the call that it is in, if any.
@@ -90,19 +66,48 @@ impl Deputy {
             return Ok(Some((thread.shadow.take_parked()?, None)));
         }
         let Some((task, call, event)) = thread.shadow.stop_if_running(thread.pid)? else { return Ok(None) };
-        thread.shadow.state = match (event, call) {
+        let outcome = match (event, call) {
             // This stop was requested in order to abort the thread's call.
             (Event::Stop(libc::SIGTRAP), Some(call)) if thread.shadow.is_aborting_call => {
-                self.complete_call(thread, task, call, None)
+                StopOutcome::CallEnded(task, call, None)
             }
             (Event::Stop(_), call) => {
                 thread.shadow.is_wake_requested = false;
-                self.update_job_control(thread, event);
+                thread.update_job_control(&mut self.stop_context(), event);
                 return Ok(Some((task, call)));
             }
-            (_, call) => self.on_stop(thread, task, call, event),
+            (_, call) => thread.on_stop(&mut self.stop_context(), task, call, event),
         };
+        thread.shadow.state = self.apply_outcome(thread, outcome);
         Ok(None)
+    }
+}
+
+impl Thread {
+    /// Runs `work` on a thread that [`Deputy::stop_and_take_thread`] has returned, and then resumes its call or parks it.
+    pub(super) fn run_while_stopped<E: From<TraceError>>(
+        &mut self,
+        task: Stopped,
+        call: Option<Call>,
+        work: impl FnOnce(Stopped) -> Result<Stopped, E>,
+    ) -> Result<(), E> {
+        let tid = task.tid();
+        let (task, done) = with_registers_saved(&self.shadow.tracer.waiter, task, work);
+        if self.signals.is_job_stopped() || (self.shadow.is_aborting_call && call.is_some()) {
+            // Injection ended the thread's previous stop, so make the kernel report it again. This fails only if the
+            // thread is dead.
+            let _ = ptrace::interrupt(tid);
+        }
+        self.shadow.state = match (task, call) {
+            (None, _) => ShadowState::Lost,
+            (Some(task), None) => self.shadow.park(task),
+            (Some(task), Some(mut call)) => {
+                call.hide_stop(self.pid, &task);
+                task.resume(ResumeMode::Cont, 0)
+                    .map_or(ShadowState::Lost, |task| ShadowState::InCall(task, call))
+            }
+        };
+        done
     }
 }
 

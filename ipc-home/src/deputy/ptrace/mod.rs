@@ -12,11 +12,12 @@
 //! A parked thread receives no signals, because the kernel does not wake a stopped tracee. A thread without work
 //! therefore idles with the body's signal mask, where home's kernel delivers signals to it as usual.
 //!
+//! A thread handles its own [stops], and the deputy [applies](events) what they mean for the rest of the family.
+//!
 //! Each thread has a *slot*, its part of the reserved region for the buffers of its calls. An [*anchor*](anchor) is a
 //! buffer that is placed at the program's own address instead.
 
 mod access;
-mod access_registers;
 mod anchor;
 mod clones;
 mod deadlines;
@@ -32,6 +33,7 @@ mod robust_list;
 mod shadow;
 mod signals;
 mod slots;
+mod stops;
 mod transitions;
 mod writes;
 

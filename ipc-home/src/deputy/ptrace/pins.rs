@@ -15,21 +15,24 @@ use syscalls::abi::low_i32;
 use super::Shadow;
 use crate::confinement::pinning::{OpenHow, Pinning, closed_descriptors, depends_on_open_descriptors};
 use crate::deputy::calls::work::{CLONE_NR, Call, Substitute};
-use crate::deputy::threads::Thread;
-use crate::deputy::{Deputy, Effect, TraceResult};
+use crate::deputy::effects::{Effect, Effects};
+use crate::deputy::process::Process;
+use crate::deputy::{Threads, TraceResult};
 use crate::syscall::marshal::{BoundsCheckedCall, RelocatedCall};
 
 /// The outcome of preparing a call. The error is the result with which the call must end instead.
 type Prepared = Result<Option<Substitute>, i64>;
 
-impl Deputy {
-    /// Pins the paths of an authorized call. [`Deputy::release_pins`] must follow, whatever the outcome.
+impl Threads {
+    /// Pins the paths of an authorized call. [`Process::release_pins`] must follow, whatever the outcome.
     pub(in crate::deputy) fn pin_paths(
-        &mut self,
-        (pid, shadow): (LocalPid, &mut Shadow),
+        &self,
+        effects: &mut Effects,
+        (process, shadow): (&Process, &mut Shadow),
         is_job_stopped: bool,
         (nr, placed): (u32, &mut RelocatedCall),
     ) -> TraceResult<Prepared> {
+        let pid = process.pid;
         if self.must_await_pins((pid, shadow), nr, &placed.args) {
             return Ok(Err(RESTART));
         }
@@ -49,14 +52,13 @@ impl Deputy {
             }
             Pinning::Paths(_) if self.may_disturb_pins(pid) => Ok(Err(RESTART)),
             Pinning::Paths(paths) => {
-                let memory = &self.processes.get(&pid).ok_or(TraceError::Died(shadow.tid))?.memory.proc_mem;
                 for path in paths {
-                    match shadow.open_pin(memory, is_job_stopped, &path.pinned)? {
+                    match shadow.open_pin(&process.memory.proc_mem, is_job_stopped, &path.pinned)? {
                         Ok(pin) if call.set_string_arg(path.arg, &path.through(pin)) => {}
                         Ok(_) => return Ok(too_long),
                         // The program would take this error for a missing file.
                         Err(libc::EMFILE) => {
-                            self.effects.push_back(Effect::OutOfDescriptors);
+                            effects.push_back(Effect::OutOfDescriptors);
                             return Ok(Err(RESTART));
                         }
                         Err(errno) => return Ok(Err(-i64::from(errno))),
@@ -75,7 +77,7 @@ impl Deputy {
         args: &[u64; 6],
     ) -> bool {
         let closed = closed_descriptors(nr, args);
-        let must_wait = self.threads.iter().any(|other| {
+        let must_wait = self.iter().any(|other| {
             other.shadow.pins.iter().any(|pin| {
                 other.pid == pid && depends_on_open_descriptors(nr)
                     || closed.as_ref().is_some_and(|closed| closed.contains(&pin.cast_unsigned()))
@@ -88,21 +90,21 @@ impl Deputy {
     /// Returns whether a call that has started, or one that has precedence, is one that must await pins.
     fn may_disturb_pins(&self, pid: LocalPid) -> bool {
         // Processes can share their descriptors.
-        self.threads.iter().any(|other| other.shadow.is_closing_descriptors())
-            || self.threads.of_process(pid).any(|other| other.shadow.needs_descriptors_unchanged())
+        self.iter().any(|other| other.shadow.is_closing_descriptors())
+            || self.of_process(pid).any(|other| other.shadow.needs_descriptors_unchanged())
     }
+}
 
+impl Process {
     /// Closes the pins of a parked thread.
     pub(in crate::deputy) fn release_pins(
         &mut self,
-        thread: &mut Thread,
+        shadow: &mut Shadow,
         is_job_stopped: bool,
     ) -> TraceResult {
-        let process = self.processes.get_mut(&thread.pid).ok_or(TraceError::Died(thread.shadow.tid))?;
-        while let Some(pin) = thread.shadow.pins.pop() {
-            let close = DescriptorChange::Close(pin);
+        while let Some(pin) = shadow.pins.pop() {
             // Only a duplication can fail.
-            let _ = process.apply_descriptor_change(&mut thread.shadow, is_job_stopped, close)?;
+            let _ = self.apply_descriptor_change(shadow, is_job_stopped, DescriptorChange::Close(pin))?;
         }
         Ok(())
     }

@@ -1,9 +1,11 @@
 //! Stops a family's shadow threads when it comes home, so that they can become the program's threads again.
 
+use machine::pid::LocalPid;
 use machine::sys::ptrace::{ERESTARTNOHAND, RESTART_BLOCK, Registers};
 use machine::sys::wait::Event;
 use migration::process::tracee::{Stopped, TraceError};
 
+use super::stops::{StopContext, StopOutcome};
 use super::{EINTR_RESULT, ShadowState};
 use crate::deputy::calls::work::{Call, Work};
 use crate::deputy::threads::Thread;
@@ -26,9 +28,16 @@ impl Deputy {
         Ok(())
     }
 
+    /// Cancels the family's return home: calls are executed again, and the signals held in the meantime are delivered.
+    pub fn cancel_recall(&mut self) {
+        self.threads.cancel_recall(&mut self.effects, &self.processes);
+        self.relocate_robust_lists();
+        self.threads.tids().into_iter().for_each(|tid| self.start_next_work(tid));
+    }
+
     /// Parks every thread and ends its call. A remote access that has started is completed, and so are all writes.
     pub(super) fn stop_all_threads(&mut self) -> TraceResult {
-        self.is_recalled = true;
+        self.threads.start_recall();
         let mut failure = None;
         for tid in self.threads.tids() {
             let Some(mut thread) = self.threads.take(tid) else { continue };
@@ -47,6 +56,21 @@ impl Deputy {
         failure.map_or(Ok(()), Err)
     }
 
+    /// Waits until a thread has written its current batch and all that follow it.
+    fn finish_queued_batches(&mut self, tid: LocalPid) -> TraceResult {
+        while self
+            .threads
+            .get(tid)
+            .is_some_and(|thread| matches!(thread.shadow.state, ShadowState::InWrite(..)))
+            && let Some(mut thread) = self.threads.take(tid)
+        {
+            let finished = self.wait_for_uninterruptible_work(&mut thread);
+            self.reinsert_thread(thread);
+            finished?;
+        }
+        Ok(())
+    }
+
     /// Stops a shadow thread for a recall, ends its call, and replies to its queued calls that they must be restarted.
     fn recall_thread(&mut self, thread: &mut Thread) -> TraceResult {
         thread.calls.cancel_accesses(&mut self.effects);
@@ -56,47 +80,50 @@ impl Deputy {
         if !thread.shadow.is_parked() {
             let Some((task, call, event)) = thread.shadow.stop_if_running(thread.pid)? else { return Ok(()) };
             if event == Event::Exec {
-                thread.shadow.state = self.on_exec(thread, task);
+                thread.shadow.state = thread.on_exec(&mut self.stop_context(), task);
                 return Ok(());
             }
-            self.update_job_control(thread, event);
-            thread.shadow.state = if let Some(call) = call {
-                self.end_call_for_recall(thread, task, call, event)
-            } else {
-                self.held_signals.hold_if_any(&task, event);
-                thread.shadow.park(task)
-            };
+            let outcome = thread.on_recall_stop(&mut self.stop_context(), task, call, event);
+            thread.shadow.state = self.apply_outcome(thread, outcome);
         }
         queued.into_iter().for_each(|seq| thread.calls.reply_restart(&mut self.effects, seq));
         Ok(())
     }
 
-    fn end_call_for_recall(
-        &mut self,
-        thread: &mut Thread,
-        task: Stopped,
-        mut call: Call,
-        event: Event,
-    ) -> ShadowState {
-        if event != Event::Signal(libc::SIGTRAP) {
-            call.hide_stop(thread.pid, &task);
-            thread.calls.deadline = call.deadline.filter(|_| !call.is_past_deadline);
-            self.held_signals.hold_if_any(&task, event);
-            let Ok(result) = make_restartable_at_home(&task, &call) else { return ShadowState::Lost };
-            // If the recall is cancelled, the guest reissues the call to be continued from that block.
-            thread.shadow.has_restart_block = result == RESTART_BLOCK && !restart_block_points_to_slot(&call);
-        }
-        self.complete_call(thread, task, call, None)
-    }
-
     /// Moves the registered list heads to the reserved region when a recall starts, and back when it is cancelled.
-    pub(crate) fn relocate_robust_lists(&mut self) {
+    fn relocate_robust_lists(&mut self) {
         let mut tids = Vec::new();
         for thread in self.threads.iter_mut().filter(|thread| thread.robust_list.is_registered()) {
             thread.calls.enqueue(Work::RobustList);
             tids.push(thread.calls.tid);
         }
         tids.into_iter().for_each(|tid| self.wake_thread(tid));
+    }
+}
+
+impl Thread {
+    /// Handles the stop of a recalled thread that was idle or, if `call` is given, executing that call.
+    fn on_recall_stop(
+        &mut self,
+        cx: &mut StopContext<'_>,
+        task: Stopped,
+        call: Option<Call>,
+        event: Event,
+    ) -> StopOutcome {
+        self.update_job_control(cx, event);
+        let Some(mut call) = call else {
+            cx.threads.hold_signal_if_any(&task, event);
+            return self.shadow.park(task).into();
+        };
+        if event != Event::Signal(libc::SIGTRAP) {
+            call.hide_stop(self.pid, &task);
+            self.calls.deadline = call.deadline.filter(|_| !call.is_past_deadline);
+            cx.threads.hold_signal_if_any(&task, event);
+            let Ok(result) = make_restartable_at_home(&task, &call) else { return ShadowState::Lost.into() };
+            // If the recall is cancelled, the guest reissues the call to be continued from that block.
+            self.shadow.has_restart_block = result == RESTART_BLOCK && !restart_block_points_to_slot(&call);
+        }
+        StopOutcome::CallEnded(task, call, None)
     }
 }
 

@@ -3,7 +3,7 @@
 use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::ptrace::{ERESTARTNOHAND, ResumeMode, SigInfo};
-use machine::sys::signal::{CORE_DUMP_SIGNALS, IGNORED_BY_DEFAULT, in_set};
+use machine::sys::signal::{CORE_DUMP_SIGNALS, IGNORED_BY_DEFAULT, in_set, tgkill};
 use machine::sys::wait::Event;
 use migration::arrive::restorer::ProcessRestorer;
 use migration::leave::deputize::deputy_sigaction;
@@ -11,10 +11,11 @@ use migration::process::tracee::{Stopped, TraceError};
 use migration::travel::image::SignalAction;
 use rustix::process::Resource;
 
+use super::stops::StopContext;
 use super::{DeputyMemory, EINTR_RESULT, Shadow, ShadowState};
+use crate::deputy::TraceResult;
 use crate::deputy::calls::work::Call;
 use crate::deputy::threads::Thread;
-use crate::deputy::{Deputy, TraceResult};
 use crate::syscall::at_home::may_fail_with_eintr_on_stop;
 
 /// How a signal that reached a deputy is delivered.
@@ -64,20 +65,24 @@ impl Shadow {
     }
 }
 
-impl Deputy {
+impl Thread {
     /// Handles a signal-delivery-stop of a shadow thread.
-    pub(super) fn on_signal(&mut self, thread: &mut Thread, task: &Stopped, signal: i32) -> SignalDelivery {
-        let action = self.signal_action(thread.pid, signal);
+    pub(super) fn on_signal(
+        &mut self,
+        cx: &mut StopContext<'_>,
+        task: &Stopped,
+        signal: i32,
+    ) -> SignalDelivery {
+        let action = cx.processes.signal_action(self.pid, signal);
         // The trap after each call resets an ignored SIGTRAP to its default action, so emulate SIG_IGN here.
         if signal == libc::SIGTRAP && action.is_ignored() {
             return SignalDelivery::DefaultAction(0);
         }
         // A core dump of the deputy would lack the program's memory. Forward the signal, so that the body comes home
         // with it pending.
-        let may_dump_core = action.handler == 0
-            && !thread.shadow.is_dying
-            && self.processes.get(&thread.pid).is_some_and(|process| process.can_come_home(&self.policy));
-        let is_forwarded = action.is_caught() || may_dump_core && would_dump_core(thread.pid, signal);
+        let may_dump_core =
+            action.handler == 0 && !self.shadow.is_dying && cx.processes.can_come_home(self.pid, cx.policy);
+        let is_forwarded = action.is_caught() || may_dump_core && would_dump_core(self.pid, signal);
         if !is_forwarded {
             // A child may have inherited the placeholder for a handler that its parent has just removed.
             return SignalDelivery::DefaultAction(if in_set(IGNORED_BY_DEFAULT, signal) {
@@ -87,7 +92,7 @@ impl Deputy {
             });
         }
         let Ok(info) = task.signal_info() else { return SignalDelivery::DefaultAction(signal) };
-        thread.signals.forward(&mut self.effects, info.0.to_vec());
+        self.signals.forward(cx.effects, info.0.to_vec());
         SignalDelivery::ForwardedToBody
     }
 
@@ -95,11 +100,11 @@ impl Deputy {
     /// complete, and reported to the parent, only when all threads have stopped.
     pub(super) fn enter_group_stop(
         &mut self,
-        thread: &mut Thread,
+        cx: &mut StopContext<'_>,
         task: Stopped,
         call: Option<Call>,
     ) -> ShadowState {
-        self.on_job_control_stop(thread);
+        self.on_job_control_stop(cx);
         task.resume(ResumeMode::Listen, 0).map_or(ShadowState::Lost, |task| match call {
             None => ShadowState::Idle(task),
             Some(call) => ShadowState::InCall(task, call),
@@ -107,39 +112,47 @@ impl Deputy {
     }
 
     /// Notifies the body of a job control stop, and makes the parked threads of the process join the group-stop.
-    pub(super) fn on_job_control_stop(&mut self, thread: &mut Thread) {
+    pub(super) fn on_job_control_stop(&mut self, cx: &mut StopContext<'_>) {
         // During a recall the threads must stay parked. The group-stop completes when they are detached.
-        if thread.signals.on_job_stopped(&mut self.effects) && !self.is_recalled {
-            let siblings = self.threads.of_process_mut(thread.pid);
+        if self.signals.on_job_stopped(cx.effects) && !cx.threads.is_recalled() {
+            let siblings = cx.threads.of_process_mut(self.pid);
             siblings.filter(|other| other.shadow.is_parked()).for_each(|other| other.shadow.make_idle());
         }
         // A migration of the stopped process would wait for them.
-        thread.calls.cancel_accesses(&mut self.effects);
+        self.calls.cancel_accesses(cx.effects);
     }
 
     /// Updates the job control state from the result of `PTRACE_INTERRUPT`, which is reported as a group-stop while the
     /// process is stopped and as SIGTRAP after SIGCONT.
-    pub(super) fn update_job_control(&mut self, thread: &mut Thread, stop: Event) {
+    pub(super) fn update_job_control(&mut self, cx: &mut StopContext<'_>, stop: Event) {
         match stop {
-            Event::Stop(libc::SIGTRAP) => thread.signals.on_job_continued(&mut self.effects),
-            Event::Stop(_) => self.on_job_control_stop(thread),
+            Event::Stop(libc::SIGTRAP) => self.signals.on_job_continued(cx.effects),
+            Event::Stop(_) => self.on_job_control_stop(cx),
             _ => {}
         }
     }
 
     /// Forwards or holds a signal that is meant for the program. Returns the signal that the kernel must deliver, or 0.
-    pub(super) fn pass_on_signal(&mut self, thread: &mut Thread, task: &Stopped, info: &SigInfo) -> i32 {
+    pub(super) fn pass_on_signal(&mut self, cx: &mut StopContext<'_>, task: &Stopped, info: &SigInfo) -> i32 {
         let signal = info.signo();
         if signal == libc::SIGTRAP && info.code() == libc::SI_KERNEL {
             return 0;
         }
-        if self.is_recalled {
-            self.held_signals.hold_if_any(task, Event::Signal(signal));
+        if cx.threads.is_recalled() {
+            cx.threads.hold_signal_if_any(task, Event::Signal(signal));
             return 0;
         }
-        match self.on_signal(thread, task, signal) {
+        match self.on_signal(cx, task, signal) {
             SignalDelivery::ForwardedToBody => 0,
             SignalDelivery::DefaultAction(signal) => signal,
+        }
+    }
+
+    /// Handles the trap that ends an access or a write. The kernel merges it with a SIGTRAP that is pending for the thread.
+    pub(super) fn pass_on_trap(&mut self, cx: &mut StopContext<'_>, task: &Stopped, info: &SigInfo) {
+        if self.pass_on_signal(cx, task, info) != 0 {
+            // This fails only if the thread has died.
+            let _ = tgkill(self.pid, task.tid(), libc::SIGTRAP);
         }
     }
 }

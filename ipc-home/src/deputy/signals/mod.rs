@@ -2,13 +2,11 @@
 
 pub(super) mod actions;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::mem;
 
 use machine::pid::LocalPid;
 use machine::sys::ptrace::SigInfo;
-use machine::sys::wait::Event;
-use migration::process::tracee::Stopped;
 
 use super::effects::{Effect, Effects};
 use crate::protocol::ToBody;
@@ -95,30 +93,6 @@ impl ForwardedSignals {
 
     pub(super) fn take_unacked(&mut self) -> impl Iterator<Item = Vec<u8>> {
         self.unacked.drain(..).map(|(_, info)| info)
-    }
-}
-
-/// The `siginfo_t` of each signal that has arrived since the family started to come home, by thread.
-#[derive(Debug, Default)]
-pub(super) struct HeldSignals(HashMap<LocalPid, Vec<Vec<u8>>>);
-
-impl HeldSignals {
-    /// If the thread stopped for delivery of a signal, holds the signal for the program at home, whether or not it has
-    /// a handler.
-    pub(super) fn hold_if_any(&mut self, task: &Stopped, event: Event) {
-        if matches!(event, Event::Signal(_))
-            && let Ok(info) = task.signal_info()
-        {
-            self.0.entry(task.tid()).or_default().push(info.0.to_vec());
-        }
-    }
-
-    pub(super) fn all(&self) -> impl Iterator<Item = &Vec<u8>> {
-        self.0.values().flatten()
-    }
-
-    pub(super) fn take(&mut self, tid: LocalPid) -> Vec<Vec<u8>> {
-        self.0.remove(&tid).unwrap_or_default()
     }
 }
 

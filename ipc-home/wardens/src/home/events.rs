@@ -425,7 +425,9 @@ impl HomeWarden {
         }
         let is_outdated = self.family.file_leases().is_outdated();
         // The guest cannot hold such a child.
-        if is_outdated && self.family.deputy.as_ref().is_some_and(Deputy::has_vfork_child_with_input) {
+        if is_outdated
+            && self.family.deputy.as_ref().is_some_and(|deputy| deputy.processes.has_vfork_child_with_input())
+        {
             self.loss.give_up(LossCause::VforkChildOutdated, &self.guests);
         }
         is_outdated

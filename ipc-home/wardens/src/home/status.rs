@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ipc_home::deputy::{Deputy, RemoteAccessCount};
+use ipc_home::deputy::RemoteAccessCount;
 use machine::pid::LocalPid;
 use machine::procfs;
 
@@ -61,7 +61,7 @@ impl HomeWarden {
                 .family
                 .deputy
                 .iter()
-                .flat_map(Deputy::remote_access_counts)
+                .flat_map(|deputy| deputy.processes.remote_access_counts())
                 .map(home_shared_usage)
                 .collect(),
         })

@@ -19,7 +19,6 @@ use rustix::fs::{FallocateFlags, SealFlags, fallocate, fcntl_get_seals};
 
 use super::{MemoryObject, SharedMemory};
 use crate::deputy::Deputy;
-use crate::deputy::descriptors::may_truncate_on_open;
 use crate::deputy::memory::leases::{ContentVersion, content_version};
 
 /// The offset of the sentinel, below which the content lies.
@@ -39,18 +38,14 @@ impl Deputy {
     /// Like [`SharedMemory::detect_truncation`], while the deputies execute calls. A truncating `open` of their own looks
     /// the same until it has returned.
     pub fn detect_truncation(&mut self) -> bool {
-        !self.may_be_truncating() && self.mapped_objects.shared.detect_truncation()
+        !self.threads.may_be_truncating() && self.mapped_objects.shared.detect_truncation()
     }
 
     /// Returns whether an object may have been truncated, at the cost of one `fstat` for each as long as none has shrunk.
     pub fn suspects_truncation(&mut self, is_content_arriving: bool) -> bool {
         let shared = &mut self.mapped_objects.shared;
         (shared.is_truncated || shared.objects.values_mut().any(MemoryObject::has_lost_blocks))
-            && (is_content_arriving || self.may_be_truncating() || self.detect_truncation())
-    }
-
-    fn may_be_truncating(&self) -> bool {
-        self.threads.iter().any(|thread| thread.shadow.current_call().is_some_and(may_truncate_on_open))
+            && (is_content_arriving || self.threads.may_be_truncating() || self.detect_truncation())
     }
 
     /// Returns whether a truncation has been detected.

@@ -200,7 +200,7 @@ impl PendingExecs {
             tokio::task::yield_now().await;
         }
         tracing::debug!(%pid, moving, "a process of the family executed a new program");
-        let ignores_trap = family.deputy.as_ref().is_some_and(|deputy| deputy.ignores_sigtrap(pid));
+        let ignores_trap = family.deputy.as_ref().is_some_and(|deputy| deputy.processes.ignores_sigtrap(pid));
         if let Some(deputy) = &mut family.deputy {
             deputy.remove_process(pid);
         }

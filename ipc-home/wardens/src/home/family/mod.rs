@@ -197,7 +197,7 @@ impl Family {
         // A library could be in shared memory, whose current content is on the guest.
         !self.shared_memory().has_openable_objects()
             && self.cpu_level.is_none_or(keeps_level)
-            && self.deputy.as_ref().is_some_and(|deputy| !deputy.ignores_sigtrap(pid))
+            && self.deputy.as_ref().is_some_and(|deputy| !deputy.processes.ignores_sigtrap(pid))
             && self.has_movable_privileges(pid)
     }
 
@@ -288,7 +288,7 @@ impl Family {
         let deputy = self.deputy.as_mut()?;
         let pid = image.pid.to_local_at_home();
         let threads = deputy.threads.take_stopped(pid);
-        deputy.move_signals_to_image(&mut image);
+        deputy.threads.move_signals_to_image(&deputy.processes, &mut image);
         // After a failure the process may be detached or reaped, so that its PID no longer identifies it.
         let handle = pidfd::open(pid);
         if let Err(error) = linker::enlarge_xsave_area(pid) {

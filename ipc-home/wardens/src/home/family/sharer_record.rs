@@ -117,6 +117,6 @@ impl Family {
 }
 
 fn home_shared_objects(deputy: &Deputy) -> BTreeSet<(LocalPid, u64)> {
-    let counts = deputy.remote_access_counts().into_iter();
+    let counts = deputy.processes.remote_access_counts().into_iter();
     counts.filter(|count| deputy.is_alive(count.pid)).map(|count| (count.pid, count.memory)).collect()
 }

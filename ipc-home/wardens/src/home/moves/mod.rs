@@ -453,7 +453,7 @@ impl Migration {
                 image.processes.iter().try_for_each(|image| family.check_cpu_level(image))?;
             }
             if let Some(deputy) = &mut family.deputy {
-                deputy.acknowledge_signals(&image);
+                deputy.threads.acknowledge_signals(&image, &mut deputy.coverage);
                 if stays_away {
                     deputy.sync_signal_state(&image);
                 }

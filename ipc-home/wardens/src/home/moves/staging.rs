@@ -101,7 +101,7 @@ impl StagingMappings {
         })?;
         let staged = (!is_frozen).then(|| staging.ranges());
         let mut forbidden = vec![reserved_region.range()];
-        if *is_frozen && (deputy.has_home_shared(pid) || family.is_alone()) {
+        if *is_frozen && (deputy.processes.has_home_shared(pid) || family.is_alone()) {
             forbidden.extend(shared::mapped_ranges(pid)?);
         }
         Ok(PageSink { memory: memory?, uffd: None, staging: staged, forbidden, filler, file_bytes: None })

@@ -13,7 +13,7 @@ use crate::home::channels::{all_descriptors, descriptors_of};
 
 /// Returns whether such a process exists. The search visits all processes of the machine.
 pub(super) fn has_active_holder(deputy: &Deputy) -> bool {
-    let descriptors = deputy.descriptors_to_undo();
+    let descriptors = deputy.coverage.descriptors_to_undo();
     !descriptors.is_empty()
         && all_descriptors(|pid| is_outsider(pid, deputy))
             .any(|other| is_active_holder(other, &descriptors, deputy))
@@ -21,7 +21,7 @@ pub(super) fn has_active_holder(deputy: &Deputy) -> bool {
 
 /// Like [`has_active_holder`], but checks only the usual holder, and so is cheap enough to repeat.
 pub(super) fn has_active_parent(deputy: &Deputy) -> bool {
-    let descriptors = deputy.descriptors_to_undo();
+    let descriptors = deputy.coverage.descriptors_to_undo();
     let parent =
         descriptors.first().and_then(|first| procfs::process(first.pid)).map(|process| process.parent);
     let of_parent = parent.into_iter().filter(|pid| is_outsider(*pid, deputy)).flat_map(descriptors_of);

@@ -94,7 +94,7 @@ impl Recovery {
         // The program may have been confined during pre-copy.
         let may_run_at_home = may_run_at_home(family);
         let Some(deputy) = &mut family.deputy else { return };
-        deputy.start_coverage(departure.image());
+        deputy.coverage.start(departure.image());
         *self = Recovery { later_points: Some(LaterPoints::new(events.clone())), ..Recovery::default() };
         match departure.take_point_memory().filter(|_| may_run_at_home) {
             Some(memory) => {
@@ -121,7 +121,7 @@ impl Recovery {
         let stored = self.pages.poll().map_err(RecoveryError::from);
         if self.point.is_some() {
             if is_check_due {
-                deputy.check_covered_files();
+                deputy.coverage.check_files();
                 if holders::has_active_parent(deputy) {
                     deputy.coverage.end_for(Uncovered::SharedFile);
                 }

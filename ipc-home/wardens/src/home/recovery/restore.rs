@@ -75,7 +75,7 @@ impl Recovery {
         let point = self.point.take().ok_or(Uncovered::NoPoint)?;
         let deputy = family.deputy.as_mut().ok_or(MoveError::NoDeputies)?;
         stop_deputies(deputy, &point.image)?;
-        deputy.rewind_to_point(&point.image)?;
+        deputy.coverage.rewind_to_point(&mut deputy.threads, &point.image)?;
         // A process may have been killed at home since the point.
         let pids = point.image.processes.iter().map(|process| process.pid);
         let pids: Vec<_> = pids.filter(|pid| deputy.is_alive(pid.to_local_at_home())).collect();
@@ -97,7 +97,7 @@ impl Recovery {
         if has_active_holder(deputy) {
             return Err(Uncovered::SharedFile.into());
         }
-        deputy.undo_file_changes()?;
+        deputy.coverage.undo_file_changes(&mut deputy.threads)?;
         handoff.commit_recovery()?;
         family.restore_processes(point.image)?;
         Ok(point.taken_at.elapsed())
@@ -109,7 +109,7 @@ fn can_undo(deputy: &mut Deputy) -> bool {
     if has_active_holder(deputy) {
         deputy.coverage.end_for(Uncovered::SharedFile);
     }
-    deputy.can_undo_file_changes()
+    deputy.coverage.can_undo_file_changes()
 }
 
 /// Stores the whole duration as the remainder of a relative sleep that starts again, in case a signal interrupts it first.

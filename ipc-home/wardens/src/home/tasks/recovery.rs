@@ -114,7 +114,7 @@ impl HomeWarden {
         if !is_unchanged || !deputy.fit_point(&mut image) {
             return Err(MoveError::PointOutdated);
         }
-        deputy.start_coverage(&image);
+        deputy.coverage.start(&image);
         self.recovery.replace_point(image, self.guests.take_clocks_at_freeze(guest), transfer, memory);
         Ok(())
     }
