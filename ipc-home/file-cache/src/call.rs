@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use libc::{AT_EACCESS, AT_EMPTY_PATH, AT_FDCWD, AT_NO_AUTOMOUNT, AT_SYMLINK_NOFOLLOW};
-use syscalls::abi::low_i32;
+use syscalls::abi::{USER_SPACE_END, low_i32};
 use syscalls::descriptors::DescriptorEffect;
 
 use crate::protocol::{LOCAL_OPEN_FLAGS, PATH_BYTES_MAX};
@@ -182,7 +182,7 @@ impl Call {
         };
         let access = |mode| PathQuestion::Access { mode: low_i32(mode) };
         let is_mode = |mode| low_i32(mode) & !(libc::R_OK | libc::W_OK | libc::X_OK) == 0;
-        let is_buffer = third <= READ_BYTES_MAX && second.saturating_add(third) <= USER_ADDRESS_END;
+        let is_buffer = third <= READ_BYTES_MAX && second.saturating_add(third) <= USER_SPACE_END;
         let read = |offset| Kind::Descriptor(fd, Operation::Read { buffer: second, count: third, offset });
         let kind = match i64::from(nr) {
             libc::SYS_stat => path(AT_FDCWD, first, true, PathQuestion::Stat { buffer: second }),
@@ -296,6 +296,3 @@ const O_TMPFILE_BIT: i32 = libc::O_TMPFILE & !libc::O_DIRECTORY;
 
 /// Largest count or offset of a read that is answered. Much larger ones are errors even at the end of a file.
 const READ_BYTES_MAX: u64 = 1 << 30;
-
-/// The end of user space with four-level page tables.
-const USER_ADDRESS_END: u64 = (1 << 47) - 4096;

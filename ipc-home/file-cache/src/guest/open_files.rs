@@ -8,7 +8,7 @@
 //! before that, home never learns of it. Until then it can have duplicates, as the directories of fts(3) do.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use machine::pid::HomePid;
 
@@ -39,7 +39,7 @@ impl OpenFiles {
     }
 
     pub(super) fn count(&self, tid: HomePid) -> usize {
-        self.files.range((tid, 0)..=(tid, i32::MAX)).count()
+        self.files.range(keys_of(tid)).count()
     }
 
     /// Returns whether a descriptor has the snapshot of an empty file, which home withdraws when the offset moves.
@@ -48,7 +48,7 @@ impl OpenFiles {
     }
 
     pub(super) fn remove_empty_files(&mut self, tid: HomePid) {
-        self.files.extract_if((tid, 0)..=(tid, i32::MAX), |_, file| file.is_empty_file()).for_each(drop);
+        self.files.extract_if(keys_of(tid), |_, file| file.is_empty_file()).for_each(drop);
     }
 
     /// Returns whether a descriptor exists only at the guest.
@@ -123,7 +123,7 @@ impl OpenFiles {
     /// descriptor of its open file description, and comes with that one's number.
     pub(super) fn take_unsent(&mut self, tid: HomePid) -> Vec<(LocalOpen, Option<i32>)> {
         let (mut unsent, mut originals) = (Vec::new(), BTreeMap::new());
-        for (&(_, fd), file) in self.files.range_mut((tid, 0)..=(tid, i32::MAX)) {
+        for (&(_, fd), file) in self.files.range_mut(keys_of(tid)) {
             if let Some(local) = &mut file.local
                 && let Some(flags) = local.unsent_flags.take()
             {
@@ -142,9 +142,7 @@ impl OpenFiles {
 
     /// Forgets the descriptors of a thread that home does not know.
     pub(super) fn drop_unsent(&mut self, tid: HomePid) {
-        self.files
-            .extract_if((tid, 0)..=(tid, i32::MAX), |_, file| file.unsent_description().is_some())
-            .for_each(drop);
+        self.files.extract_if(keys_of(tid), |_, file| file.unsent_description().is_some()).for_each(drop);
     }
 
     pub(super) fn withdraw_held(&mut self, withdrawn: &[FileId]) {
@@ -227,7 +225,7 @@ impl OpenFiles {
     /// Moves the offset of a descriptor, and of its duplicates that home does not know.
     fn set_offset(&mut self, tid: HomePid, fd: i32, offset: u64) {
         let description = self.files.get(&(tid, fd)).and_then(OpenFile::unsent_description);
-        for (&(_, other), file) in self.files.range_mut((tid, 0)..=(tid, i32::MAX)) {
+        for (&(_, other), file) in self.files.range_mut(keys_of(tid)) {
             if other == fd || description.is_some() && file.unsent_description() == description {
                 file.offset = offset;
             }
@@ -270,7 +268,7 @@ impl OpenFiles {
 
     /// Sends home the offsets of a thread's descriptors that have moved, except those that home does not know.
     pub(super) fn send_offsets(&mut self, tid: HomePid, outputs: &mut VecDeque<Output>) {
-        let files = self.files.range_mut((tid, 0)..=(tid, i32::MAX));
+        let files = self.files.range_mut(keys_of(tid));
         let known = files.filter(|(_, file)| file.unsent_description().is_none());
         outputs.extend(known.filter_map(|(key, file)| take_seek(*key, file)));
     }
@@ -282,13 +280,18 @@ impl OpenFiles {
         is_affected: impl Fn(i32) -> bool,
         outputs: &mut VecDeque<Output>,
     ) {
-        let files = self.files.extract_if((tid, 0)..=(tid, i32::MAX), |(_, fd), _| is_affected(*fd));
+        let files = self.files.extract_if(keys_of(tid), |(_, fd), _| is_affected(*fd));
         outputs.extend(files.filter_map(|(key, mut file)| take_seek(key, &mut file)));
     }
 
     pub(super) fn remove_thread(&mut self, tid: HomePid) {
-        self.files.extract_if((tid, 0)..=(tid, i32::MAX), |_, _| true).for_each(drop);
+        self.files.extract_if(keys_of(tid), |_, _| true).for_each(drop);
     }
+}
+
+/// Returns the range of keys that covers all descriptors of a thread.
+fn keys_of(tid: HomePid) -> RangeInclusive<(HomePid, i32)> {
+    (tid, 0)..=(tid, i32::MAX)
 }
 
 /// Returns the change that brings home's offset up to date, if it needs one.

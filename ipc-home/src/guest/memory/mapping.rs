@@ -262,10 +262,10 @@ pub(super) fn inject<T>(
 
 /// Maps the family's local copy of a shared memory object that home has just mapped.
 fn map_shared_memory(bodies: &mut Bodies, trap: Trap, map: PendingMmap, shared: SharedMapping) -> NextState {
-    let Trap { tid, task, registers } = trap;
+    let tid = trap.tid;
     let SharedMapping { object_id: memory, offset, may_write, object_bytes, content } = shared;
     let shared_memory = bodies.process_of(tid).ok_or(ThreadLost)?.shared.clone();
-    let protection = u32::try_from(registers.rdx & 7).unwrap_or(0);
+    let protection = u32::try_from(trap.registers.rdx & 7).unwrap_or(0);
     let backing = Backing::Shared { memory, offset, writes: may_write };
     let (start, end) = (map.addr, map.addr + map.length);
     let vma = Vma { start, end, protection, backing, advice: Advice::default() };
@@ -277,17 +277,15 @@ fn map_shared_memory(bodies: &mut Bodies, trap: Trap, map: PendingMmap, shared: 
     if let Err(error) = allocated {
         tracing::warn!(?tid, %error, "cannot allocate shared memory on this guest");
         let requirement = ("more shared memory than its guest allows", libc::ENOMEM);
-        return come_home_for_mmap(bodies, tid, task, map, requirement);
+        return come_home_for_mmap(bodies, tid, trap.task, map, requirement);
     }
-    let mut remote = Injector::with_trap_code(&bodies.waiter, task, bodies.reserved_region.code_address())?;
-    shared_memory.map(&mut remote, &vma)?;
-    let trap = Trap { tid, task: remote.restore()?, registers };
+    let (trap, ()) = inject(bodies, trap, |_, remote| shared_memory.map(remote, &vma))?;
     home_shared::remove_range(bodies, tid, &(start..end));
     if let Some(process) = bodies.process_of_mut(tid) {
         process.home_mappings.shared_ranges.push(start..end);
         process.home_mappings.read_only.remove_range(start..end);
     }
-    if map.is_reserved { trap.resume() } else { trap.skip_call(start.cast_signed()) }
+    return_from_mmap(trap, map, true)
 }
 
 /// Returns whether part of this range is also mapped at home, as a file or as shared memory.

@@ -15,7 +15,7 @@ use super::{MissingPage, Pager, is_fetch_current, lacks_page};
 use crate::guest::GuestFamily;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::process::BodyProcess;
-use crate::guest::tasks::state::{StopWait, ThreadState};
+use crate::guest::tasks::state::ThreadState;
 use crate::store::{ContentKey, DESCRIBED_MAPPINGS_MAX, FamilyStore, FetchedContents, MappedContent};
 
 /// A family's access to the page store.
@@ -332,9 +332,7 @@ pub(crate) fn record_content(bodies: &mut Bodies, tid: HomePid, range: &Range<u6
 /// Returns whether a thread of the process has started a clone, at home or here, whose child has yet to inherit the
 /// process's records.
 fn is_cloning(bodies: &Bodies, pid: HomePid) -> bool {
-    bodies.threads_of(pid).any(|(_, thread)| {
-        thread.pending_clone.is_some() || matches!(thread.state, ThreadState::Trapped(_, StopWait::Clone(_)))
-    })
+    bodies.threads_of(pid).any(|(_, thread)| thread.is_cloning())
 }
 
 /// Returns the addresses around a page, in the same mapping, whose stored pages are installed with it.

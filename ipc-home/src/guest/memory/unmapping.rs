@@ -11,12 +11,12 @@
 use std::ops::Range;
 
 use machine::pid::HomePid;
-use migration::process::remote::Injector;
 use migration::process::tracee::Stopped;
 use migration::travel::pages::PAGE;
 use rangemap::RangeSet;
+use syscalls::abi::USER_SPACE_END;
 
-use super::mapping::run_local_mmap;
+use super::mapping::{inject, run_local_mmap};
 use crate::guest::calls::trap::{Trap, resume};
 use crate::guest::home_shared;
 use crate::guest::tasks::bodies::Bodies;
@@ -40,17 +40,17 @@ pub(crate) fn on_munmap(bodies: &mut Bodies, trap: Trap) -> NextState {
     thread.munmap_done_at_home = is_forking.then_some((start, length));
     // Replace the parts with inaccessible memory. A part that the kernel rejects, at the limit on mappings, is omitted
     // and stays mapped in the deputy until the family comes home.
-    let mut remote =
-        Injector::with_trap_code(&bodies.waiter, trap.task, bodies.reserved_region.code_address())?;
     let mut replaced = Vec::new();
-    for part in parts {
-        let args = [part.start, part.end - part.start, 0, PLACEHOLDER_MMAP_FLAGS, u64::MAX, 0];
-        if remote.call(libc::SYS_mmap, args)?.is_ok() {
-            replaced.push(part);
+    let (trap, ()) = inject(bodies, trap, |_, remote| {
+        for part in parts {
+            let args = [part.start, part.end - part.start, 0, PLACEHOLDER_MMAP_FLAGS, u64::MAX, 0];
+            if remote.call(libc::SYS_mmap, args)?.is_ok() {
+                replaced.push(part);
+            }
         }
-    }
-    let task = Trap { task: remote.restore()?, ..trap }.rewind_to_syscall()?;
-    on_home_mappings_replaced(bodies, tid, task, replaced)
+        Ok(())
+    })?;
+    on_home_mappings_replaced(bodies, tid, trap.rewind_to_syscall()?, replaced)
 }
 
 /// Handles the completion of the `munmap` of a thread that is alone in its address space.
@@ -71,7 +71,7 @@ pub(crate) fn ranges_mapped_at_home(
     length: u64,
 ) -> Vec<Range<u64>> {
     let end = start.checked_add(length).and_then(|end| end.checked_next_multiple_of(PAGE));
-    let end = end.filter(|end| start.is_multiple_of(PAGE) && *end <= USER_ADDRESS_END);
+    let end = end.filter(|end| start.is_multiple_of(PAGE) && *end <= USER_SPACE_END);
     let (Some(process), Some(end)) = (bodies.process_of(tid), end) else { return Vec::new() };
     let parts = process.home_mappings.all_ranges().map(|range| range.start.max(start)..range.end.min(end));
     parts.filter(|part| !part.is_empty()).collect::<RangeSet<u64>>().into_iter().collect()
@@ -116,5 +116,3 @@ pub(crate) fn unmap_at_home(
 
 const PLACEHOLDER_MMAP_FLAGS: u64 =
     (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED | libc::MAP_NORESERVE) as u64;
-/// End of the address space that a program can map.
-const USER_ADDRESS_END: u64 = 0x7fff_ffff_f000;

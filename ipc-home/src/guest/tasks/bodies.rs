@@ -19,7 +19,7 @@ use migration::process::tracee::{Running, Waiter};
 use super::accounts::CpuAccounts;
 use super::freeze::Freeze;
 use super::process::BodyProcess;
-use super::state::{NextState, PendingCall, StopWait, ThreadLost, ThreadState};
+use super::state::{NextState, PendingCall, ThreadLost, ThreadState};
 use super::thread::Thread;
 use crate::guest::calls::come_home::FamilyPermissions;
 use crate::guest::calls::replies::is_restart;
@@ -99,10 +99,7 @@ impl Bodies {
 
     /// Returns whether any thread has a clone in progress.
     pub(crate) fn has_clone_in_progress(&self) -> bool {
-        self.threads.values().any(|thread| {
-            thread.pending_clone.is_some()
-                || matches!(thread.state, ThreadState::Trapped(_, StopWait::Clone(_)))
-        })
+        self.threads.values().any(Thread::is_cloning)
     }
 
     /// Returns whether any thread of this thread's process is executing a clone in the guest's kernel.

@@ -6,7 +6,7 @@ use machine::sys::ptrace::SigInfo;
 use migration::process::tracee::Stopped;
 use migration::travel::usage::CpuUsage;
 
-use super::state::{InFlightCall, InterruptedCall, PendingClone, ThreadState};
+use super::state::{InFlightCall, InterruptedCall, PendingClone, StopWait, ThreadState};
 use crate::guest::signals::masks::has_unblocked_signal;
 use crate::protocol::{FileClass, RobustListHead};
 
@@ -107,6 +107,11 @@ impl Thread {
             other => self.state = other,
         }
         None
+    }
+
+    /// Returns whether the thread has started a clone, at home or here, whose child does not exist yet.
+    pub(crate) fn is_cloning(&self) -> bool {
+        self.pending_clone.is_some() || matches!(self.state, ThreadState::Trapped(_, StopWait::Clone(_)))
     }
 
     /// Returns whether a signal arrived during the thread's call and can be delivered now.

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use machine::pid::HomePid;
 use migration::travel::uffd_events::UffdEvents;
 
-use super::outbox::OnStream;
 use crate::channels::protocol::ProcessFd;
 use crate::protocol::FromBody;
 
@@ -81,8 +80,9 @@ pub enum Effect {
     },
 }
 
-impl OnStream for Effect {
-    fn stream(&self) -> Option<HomePid> {
+impl Effect {
+    /// Returns the thread whose stream carries it, if any.
+    pub(super) fn stream(&self) -> Option<HomePid> {
         match *self {
             Effect::OpenStream { tid, .. } | Effect::Send { tid, .. } | Effect::ThreadExited { tid } => {
                 Some(tid)

@@ -16,9 +16,9 @@ use crate::channels::{Channels, PendingPing};
 use crate::protocol::FromBody;
 
 /// The deferred effects that are under way, and the messages and page fetches that wait for them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct DeferredLog {
-    pub(super) outbox: Outbox<Effect>,
+    pub(super) outbox: Outbox,
     /// The processes whose changes home may not have received yet.
     changes: HashMap<HomePid, Unconfirmed>,
     channel_holds: BTreeMap<HomePid, ChannelHold>,
@@ -41,15 +41,6 @@ struct Unconfirmed {
 }
 
 impl DeferredLog {
-    pub(super) fn new() -> DeferredLog {
-        DeferredLog {
-            outbox: Outbox::new(),
-            changes: HashMap::new(),
-            channel_holds: BTreeMap::new(),
-            postponed_fetches: Vec::new(),
-        }
-    }
-
     pub(super) fn are_changes_confirmed(&self) -> bool {
         self.changes.is_empty()
     }
@@ -145,7 +136,7 @@ impl DeferredLog {
 }
 
 impl Unconfirmed {
-    fn request(&mut self, outbox: &mut Outbox<Effect>, pid: HomePid) {
+    fn request(&mut self, outbox: &mut Outbox, pid: HomePid) {
         self.requests += 1;
         outbox.push(Effect::Send { tid: pid, message: FromBody::ConfirmChanges, tail: Bytes::new() });
     }

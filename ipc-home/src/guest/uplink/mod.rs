@@ -87,7 +87,7 @@ impl Uplink {
     pub(crate) fn new(mode: Mode, key: KeyHash) -> Uplink {
         Uplink {
             descriptors: FdTable::new(mode, key),
-            log: DeferredLog::new(),
+            log: DeferredLog::default(),
             statistics: CallStatistics::default(),
             has_requested_recall: false,
             outside_inputs: 0,

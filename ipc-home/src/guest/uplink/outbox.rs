@@ -4,11 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use machine::pid::HomePid;
 
-/// An item of an [`Outbox`].
-pub(super) trait OnStream {
-    /// Returns the thread whose stream carries it, if any.
-    fn stream(&self) -> Option<HomePid>;
-}
+use super::effect::Effect;
 
 /// A reason for holding back the messages of a thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -19,19 +15,15 @@ pub(super) enum Hold {
 }
 
 /// The messages for home and the requests that the guest warden has yet to handle.
-#[derive(Debug)]
-pub(super) struct Outbox<T> {
-    effects: VecDeque<T>,
+#[derive(Debug, Default)]
+pub(super) struct Outbox {
+    effects: VecDeque<Effect>,
     /// The effects of threads whose messages are held back, by TID.
-    held: BTreeMap<HomePid, (BTreeSet<Hold>, Vec<T>)>,
+    held: BTreeMap<HomePid, (BTreeSet<Hold>, Vec<Effect>)>,
 }
 
-impl<T: OnStream> Outbox<T> {
-    pub(super) fn new() -> Outbox<T> {
-        Outbox { effects: VecDeque::new(), held: BTreeMap::new() }
-    }
-
-    pub(super) fn push(&mut self, effect: T) {
+impl Outbox {
+    pub(super) fn push(&mut self, effect: Effect) {
         self.effects.push_back(effect);
     }
 
@@ -51,7 +43,7 @@ impl<T: OnStream> Outbox<T> {
     }
 
     /// Returns the next effect that is not held back.
-    pub(super) fn pop(&mut self) -> Option<T> {
+    pub(super) fn pop(&mut self) -> Option<Effect> {
         loop {
             let effect = self.effects.pop_front()?;
             let Some((_, held)) = effect.stream().and_then(|tid| self.held.get_mut(&tid)) else {

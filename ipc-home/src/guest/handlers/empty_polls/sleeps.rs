@@ -7,16 +7,15 @@ use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::{ERESTARTNOHAND, RESTART_BLOCK, Registers};
 use syscalls::abi::low_i32;
 
+use crate::guest::calls::arguments::read_words;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::PendingCall;
-use crate::syscall::marshal::Memory;
 
 /// Returns whether a call sleeps briefly, and does not ask for its remaining time.
 pub(super) fn is_short_sleep(bodies: &Bodies, call: &PendingCall) -> bool {
     let Some(address) = duration_address(call.nr.into(), call.args) else { return false };
-    let mut time = [[0; 8]; 2];
-    bodies.memory_of(call.tid).is_some_and(|memory| memory.read(address, time.as_flattened_mut()).is_ok())
-        && matches!(time.map(u64::from_ne_bytes), [0, ..=SHORT_SLEEP_MAX_NS])
+    let time = bodies.memory_of(call.tid).and_then(|memory| read_words::<2>(&memory, address.get()));
+    matches!(time, Some([0, ..=SHORT_SLEEP_MAX_NS]))
 }
 
 /// Makes a thread that has stopped in such a sleep repeat it, unless a signal handler runs first.
