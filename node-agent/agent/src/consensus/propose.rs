@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use cluster::drain::{self, Drain};
 use cluster::membership::{self, Role, raft_id};
-use cluster::{ClusterHandle, Command, Participant, ProposalId, ProposeError, Refused};
+use cluster::{ClusterHandle, Command, Participant, ProposalId, ProposeError, Refused, State};
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::{NodeWork, RaftReport, Response};
@@ -39,7 +39,8 @@ pub(crate) async fn revoke(
     known_id: Option<NodeId>,
 ) -> Result<Response, Failure> {
     let (summary, handle) = (format!("cannot revoke {name}"), participant.handle());
-    let id = node_id_by_name(handle, name, &summary).or_else(|failure| known_id.ok_or(failure))?;
+    let id = node_id_by_name(&handle.state().borrow(), name, &summary)
+        .or_else(|failure| known_id.ok_or(failure))?;
     if handle.state().borrow().membership.nodes().contains_key(&id) {
         commit_membership(handle, membership::Command::Retire { id }, &summary).await?;
     }
@@ -59,7 +60,7 @@ pub(crate) async fn drain(
     suspends: bool,
 ) -> Result<Response, Failure> {
     let summary = format!("cannot {} {name}", if draining { "drain" } else { "undrain" });
-    let node = node_id_by_name(handle, name, &summary)?;
+    let node = node_id_by_name(&handle.state().borrow(), name, &summary)?;
     let since_unix_s = unix_ms() / 1000;
     let suspends_jobs =
         suspends || handle.state().borrow().drains.get(node).is_some_and(|drain| drain.suspends_jobs);
@@ -76,7 +77,8 @@ pub(crate) async fn drain(
 
 /// Returns whether a node is drained, and the tasks whose home it is.
 pub(crate) fn node_work(handle: &ClusterHandle, peers: &Peers, name: &str) -> Result<Response, Failure> {
-    let node = node_id_by_name(handle, name, &format!("cannot determine whether {name} is idle"))?;
+    let node =
+        node_id_by_name(&handle.state().borrow(), name, &format!("cannot determine whether {name} is idle"))?;
     let state = handle.state().borrow().clone();
     let running = || state.queue.running_tasks().filter(|(_, _, task)| task.state.node() == Some(node));
     let tasks = running().take(LISTED_TASKS_MAX).map(|(id, job, task)| {
@@ -92,8 +94,7 @@ pub(crate) fn node_work(handle: &ClusterHandle, peers: &Peers, name: &str) -> Re
 /// Maximum number of tasks that a [`NodeWork`] names.
 const LISTED_TASKS_MAX: usize = 20;
 
-fn node_id_by_name(handle: &ClusterHandle, name: &str, summary: &str) -> Result<NodeId, Failure> {
-    let state = handle.state().borrow().clone();
+pub(super) fn node_id_by_name(state: &State, name: &str, summary: &str) -> Result<NodeId, Failure> {
     let found = state.membership.by_name(name).map(|(id, _)| id);
     let reason = "no node of the cluster has this name";
     found.ok_or_else(|| Failure::new(ExitCode::NotFound, summary, reason).with_advice("homing nodes"))

@@ -24,7 +24,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use transport::NodeId;
 
-use super::propose::{RAFT_HANDOVER_TIMEOUT, commit_membership};
+use super::propose::{RAFT_HANDOVER_TIMEOUT, commit_membership, node_id_by_name};
 
 #[derive(Serialize, Deserialize)]
 struct RoleFile {
@@ -114,10 +114,7 @@ impl RoleChange {
     ) -> Result<Option<RoleChange>, Failure> {
         let membership = &state.membership;
         let summary = format!("cannot {} {name}", if to_server { "promote" } else { "demote" });
-        let Some((id, _)) = membership.by_name(name) else {
-            let failure = Failure::new(ExitCode::NotFound, summary, "no node of the cluster has this name");
-            return Err(failure.with_advice("homing nodes"));
-        };
+        let id = node_id_by_name(state, name, &summary)?;
         // Repeating a demotion waits again for its completion.
         if membership.is_server(id) == to_server && !membership.demoted().contains(&id) {
             return Ok(None);

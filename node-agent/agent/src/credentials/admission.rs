@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use cluster::membership::{self, CaRotation, Membership, Role, RotationStep, Token};
 use cluster::{ClusterHandle, Command, ProposeError, Refused, State};
 use machine::config::{self, NodeDirs};
-use machine::exit::{ExitCode, Failure, error_chain};
+use machine::exit::{ExitCode, Failure, OrFail, error_chain};
 use protocol::api::{Response, TokenInfo};
 use protocol::peer::{Member, SecretPem};
 use tokio::sync::mpsc;
@@ -66,8 +66,7 @@ impl JoinAuthority {
         self.check_certificate_is_current(summary)?;
         let now = SystemTime::now();
         let mut store = TokenStore::default();
-        let token = store.create(ca.pin(), ttl, now);
-        let token = token.map_err(|error| Failure::from_error(ExitCode::Failed, summary, &error))?;
+        let token = store.create(ca.pin(), ttl, now).or_fail(summary)?;
         let role = if server { Role::Server } else { Role::Node };
         // The field needs storage format 2, so it is set only in a cluster where it can have an effect.
         let may_become_server = may_become_server && self.state().membership.servers_wanted() > 1;
@@ -160,8 +159,7 @@ impl JoinAuthority {
     pub(crate) async fn start_ca_rotation(&self) -> Result<Response, Failure> {
         let summary = "cannot rotate the cluster's CA";
         self.require_current_ca(summary)?;
-        let new_ca = self.require_ca_keys(summary)?.create_successor(&self.cluster_name);
-        let new_ca = new_ca.map_err(|error| Failure::from_error(ExitCode::Failed, summary, &error))?;
+        let new_ca = self.require_ca_keys(summary)?.create_successor(&self.cluster_name).or_fail(summary)?;
         let authority_pem = new_ca.certificate_pem().to_owned();
         commit_membership(&self.cluster_handle, membership::Command::Rotate { authority_pem }, summary)
             .await?;

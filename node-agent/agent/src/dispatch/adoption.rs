@@ -14,7 +14,6 @@ use crate::access::Caller;
 use crate::balance::adopt::AdoptionAction;
 use crate::event::{Adoption, AdoptionMessage, Event};
 use crate::log::EventSubject;
-use crate::peers;
 use crate::programs::managed::exec_lock;
 use crate::warden_client::{self, WardenConnection, WardenError};
 
@@ -45,13 +44,9 @@ impl Agent {
                 });
             }
             AdoptionAction::RequestSlots(guest, request) => {
-                let connection = self.peers.connection(guest);
-                tokio::spawn(async move {
-                    let response =
-                        async { peers::send_request(&connection?, &PeerRequest::Slots(request)).await };
-                    let grant =
-                        if let Ok(PeerResponse::Slots(grant)) = response.await { grant } else { None };
-                    Event::Adoption(run, AdoptionMessage::SlotsGranted(guest, grant)).send_to(&events).await;
+                self.peers.ask(guest, PeerRequest::Slots(request), move |response| {
+                    let grant = if let Some(PeerResponse::Slots(grant)) = response { grant } else { None };
+                    Event::Adoption(run, AdoptionMessage::SlotsGranted(guest, grant))
                 });
             }
             AdoptionAction::Adopt(adoption) => {

@@ -14,7 +14,7 @@ use transport::ProcessId;
 use super::Agent;
 use crate::access::Caller;
 use crate::balance::{Action, Balancer, Context, is_superseded};
-use crate::event::BalancerMessage;
+use crate::event::{BalancerMessage, Event};
 use crate::log::EventSubject;
 
 impl Agent {
@@ -57,22 +57,18 @@ impl Agent {
             }
             Action::RequestRebalance(request) => {
                 let process = request.usage.process;
-                self.peers.ask_for_balancer(
-                    process.home,
-                    PeerRequest::ProposeMove(request),
-                    move |response| {
-                        // Older agents do not know rebalance requests, so the family stays.
-                        let to = if let Some(PeerResponse::Decided(to)) = response { to } else { None };
-                        BalancerMessage::TargetDecided { process, to }
-                    },
-                );
+                self.peers.ask(process.home, PeerRequest::ProposeMove(request), move |response| {
+                    // Older agents do not know rebalance requests, so the family stays.
+                    let to = if let Some(PeerResponse::Decided(to)) = response { to } else { None };
+                    Event::Balance(BalancerMessage::TargetDecided { process, to })
+                });
             }
             Action::RequestCapacity { node, request } => {
                 let process = request.usage.process;
-                self.peers.ask_for_balancer(node, PeerRequest::Capacity(request), move |response| {
+                self.peers.ask(node, PeerRequest::Capacity(request), move |response| {
                     let reply =
                         if let Some(PeerResponse::Capacity(reply)) = response { Some(*reply) } else { None };
-                    BalancerMessage::CapacityReplied { process, reply }
+                    Event::Balance(BalancerMessage::CapacityReplied { process, reply })
                 });
             }
             Action::StartMigration { negotiation, decision } => {
@@ -120,7 +116,7 @@ impl Agent {
         let Some(pid) = self.programs.representative_pid(&process) else { return false };
         let request = MoveRequest { pid, to: target, dry_run: false, wait: false };
         let sharing = self.with_balancer(|balancer, context| balancer.survey(context).sharing_of(&process));
-        match self.check_move(Caller { uid: 0, pid: None, via: None }, &request, sharing) {
+        match self.check_move(Caller::ROOT, &request, sharing) {
             Ok(Some((program, order))) => {
                 if to == node_number(self.node.me.id) {
                     self.balancer.on_transfer_started(process, self.started_at.elapsed());

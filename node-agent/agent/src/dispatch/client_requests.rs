@@ -48,12 +48,10 @@ impl Agent {
     ) -> Result<(), Failure> {
         let response = match request {
             Request::Move(request) => {
-                self.handle_move_request(caller, &request, Sharing::Together, reply);
-                return Ok(());
+                return self.handle_move_request(caller, &request, Sharing::Together, reply);
             }
             Request::MoveAlone(request) => {
-                self.handle_move_request(caller, &request, Sharing::Alone, reply);
-                return Ok(());
+                return self.handle_move_request(caller, &request, Sharing::Alone, reply);
             }
             Request::Job(request) => return self.route_job_request(caller, request, reply),
             Request::AtNode { node, request } => {

@@ -15,36 +15,34 @@ use crate::moves::MoveDetails;
 use crate::moves::execute::FinishedMove;
 
 impl Agent {
-    /// Starts a move that a client requested, or replies with the reason why it cannot start.
+    /// Starts a move that a client requested, or returns the reason why it cannot start without replying.
     pub(super) fn handle_move_request(
         &mut self,
         caller: Caller,
         request: &MoveRequest,
         sharing: Sharing,
         reply: ReplySender,
-    ) {
+    ) -> Result<(), Failure> {
         self.record_homecomings();
-        match self.check_move(caller, request, sharing) {
-            Ok(Some((process, order))) => match self.reservation_for_move(&process, &order) {
-                Ok(None) => self.start_move(&process, order, request.wait, Some(reply), None),
-                Ok(Some(command)) => {
-                    let kind = if sharing == Sharing::Alone { Request::MoveAlone } else { Request::Move };
-                    self.reserve_and_repeat(command, caller, kind(request.clone()), reply);
-                }
-                Err(failure) => send_response(&reply, Response::Failed(failure)),
-            },
-            Ok(None) => {
-                // Like any manual move, this pins the process where the user wants it.
-                if !request.dry_run
-                    && let Some(reading) = self.programs.managed.last_reading(request.pid)
-                {
-                    self.programs.pin(&self.programs.first_process_of(&reading.process), true);
-                }
-                let location = self.programs.current_node(request.pid);
-                send_response(&reply, Response::AlreadyThere { at: location });
+        let Some((process, order)) = self.check_move(caller, request, sharing)? else {
+            // Like any manual move, this pins the process where the user wants it.
+            if !request.dry_run
+                && let Some(reading) = self.programs.managed.last_reading(request.pid)
+            {
+                self.programs.pin(&self.programs.first_process_of(&reading.process), true);
             }
-            Err(failure) => send_response(&reply, Response::Failed(failure)),
+            let location = self.programs.current_node(request.pid);
+            send_response(&reply, Response::AlreadyThere { at: location });
+            return Ok(());
+        };
+        match self.reservation_for_move(&process, &order)? {
+            None => self.start_move(&process, order, request.wait, Some(reply), None),
+            Some(command) => {
+                let kind = if sharing == Sharing::Alone { Request::MoveAlone } else { Request::Move };
+                self.reserve_and_repeat(command, caller, kind(request.clone()), reply);
+            }
         }
+        Ok(())
     }
 
     /// Checks whether the requested move is allowed. Returns `None` if the process is already on the target.

@@ -165,9 +165,9 @@ fn check_caps(queue: &Queue, uid: u32, spec: &JobSpec, summary: &str) -> Result<
 fn check_fits_a_node(spec: &JobSpec, nodes: &[NodeCapacity], summary: &str) -> Result<(), Failure> {
     let obstacles = capacity::reasons_job_cannot_run(spec, nodes);
     if !obstacles.is_empty() {
-        let failure = Failure::new(ExitCode::Refused, format!("{summary}: no node can ever run the job"), "");
+        let summary = format!("{summary}: no node can ever run the job");
         let hint = "request fewer resources, or add a node that has them";
-        return Err(Failure { why: obstacles, ..failure }.with_advice(hint));
+        return Err(Failure::with_texts(ExitCode::Refused, summary, obstacles).with_advice(hint));
     }
     Ok(())
 }

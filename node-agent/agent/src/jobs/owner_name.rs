@@ -54,10 +54,9 @@ fn exclude_nodes(spec: &mut JobSpec, homes: &[String], mismatches: &[UserMismatc
         let why = mismatches.iter().map(|UserMismatch { uid, name, node, name_there }| {
             format!("uid {uid} is {name} here, but {name_there} at {node}")
         });
-        let failure =
-            Failure::new(ExitCode::NotAllowed, "cannot submit: the job would run as another user", "");
+        let summary = "cannot submit: the job would run as another user";
         let advice = "choose another home, or give each user the same UID on all machines";
-        return Err(Failure { why: why.collect(), ..failure }.with_advice(advice));
+        return Err(Failure::with_texts(ExitCode::NotAllowed, summary, why.collect()).with_advice(advice));
     }
     spec.nodes = spec.nodes.iter().filter(|node| !is_excluded(node)).cloned().collect();
     let excluded = mismatches.iter().map(|mismatch| &mismatch.node);

@@ -3,13 +3,14 @@
 use machine::reason::released::CloseReason;
 use protocol::control::ToWarden;
 use protocol::view::{EventKind, EventLevel};
+use tokio::sync::watch;
 use transport::NodeId;
 use transport::endpoint::{CLOSE_NORMAL, Closed, Connection, Peer};
 use transport::identity::NodeIdentity;
 
 use super::datagrams::receive_datagrams;
 use super::original::serve_same_key_peer;
-use super::{PeerAction, Peers};
+use super::{PeerAction, Peers, serve};
 use crate::event::{DialError, IdentityCheckResult, UnverifiedPeer};
 use crate::identity::{IdentityVerdict, MachineIdentity, classify_new_peer};
 
@@ -48,9 +49,13 @@ impl Peers {
 
     /// Handles a new connection to a member. It is used immediately if no machine has connected as that member before;
     /// otherwise it is queued for the check for cloned disks.
-    fn admit_or_verify(&mut self, member: (NodeId, String), connection: &Connection, dialled: bool) {
+    fn admit_or_verify(&mut self, (id, name): (NodeId, String), connection: &Connection, is_outgoing: bool) {
         let (consensus, events) = (self.participant.clone(), self.events.clone());
-        let new_peer = UnverifiedPeer::new(member, connection, dialled, consensus, events);
+        // Only `Hello` and `Capabilities` requests are answered until the connection is admitted.
+        let admission_signal = watch::Sender::new(None);
+        tokio::spawn(serve(connection.clone(), id, admission_signal.subscribe(), consensus, events));
+        let new_peer =
+            UnverifiedPeer { id, name, connection: connection.clone(), is_outgoing, admission_signal };
         if let Some(new_peer) = self.queue_identity_check(new_peer) {
             self.admit(new_peer);
         }

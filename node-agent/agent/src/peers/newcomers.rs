@@ -5,33 +5,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::Participant;
 use machine::reason::released::CloseReason;
 use protocol::peer::{Hello, PeerRequest, PeerResponse};
 use protocol::view::{EventKind, EventLevel};
-use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use transport::endpoint::{AgentEndpoint, CLOSE_NORMAL, Connection};
 use transport::{Capabilities, NodeId};
 
-use super::{Peers, capabilities, send_request, serve};
+use super::{Peers, capabilities, send_request};
 use crate::event::{Event, IdentityCheckResult, UnverifiedPeer};
 use crate::identity::{MachineIdentity, is_later_boot};
-
-impl UnverifiedPeer {
-    /// Starts serving the connection. Only `Hello` and `Capabilities` requests are answered until it is admitted.
-    pub(crate) fn new(
-        (id, name): (NodeId, String),
-        connection: &Connection,
-        is_outgoing: bool,
-        consensus: Participant,
-        events: mpsc::Sender<Event>,
-    ) -> UnverifiedPeer {
-        let admission_signal = watch::Sender::new(None);
-        tokio::spawn(serve(connection.clone(), id, admission_signal.subscribe(), consensus, events));
-        UnverifiedPeer { id, name, connection: connection.clone(), is_outgoing, admission_signal }
-    }
-}
 
 impl Peers {
     /// Queues a new peer for the check whether its disk is a clone. Returns it instead if it can be admitted

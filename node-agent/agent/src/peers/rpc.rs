@@ -19,20 +19,20 @@ use transport::text::Text;
 
 use super::Peers;
 use crate::access::load_caller;
-use crate::event::{BalancerMessage, Event};
+use crate::event::Event;
 use crate::mover::Refusal;
 
 impl Peers {
-    /// Sends a request to a peer in the background, and passes the balancer the message that `to_message` makes of the
+    /// Sends a request to a peer in the background, and passes the agent the event that `to_event` makes of the
     /// response, which is `None` if the peer does not reply.
-    pub(crate) fn ask_for_balancer<F>(&self, node: NodeId, request: PeerRequest, to_message: F)
+    pub(crate) fn ask<F>(&self, node: NodeId, request: PeerRequest, to_event: F)
     where
-        F: FnOnce(Option<PeerResponse>) -> BalancerMessage + Send + 'static,
+        F: FnOnce(Option<PeerResponse>) -> Event + Send + 'static,
     {
         let (connection, events) = (self.connection(node), self.events.clone());
         tokio::spawn(async move {
             let response = send_if_connected(connection, &request).await.ok();
-            Event::Balance(to_message(response)).send_to(&events).await;
+            to_event(response).send_to(&events).await;
         });
     }
 }

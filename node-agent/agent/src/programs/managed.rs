@@ -90,6 +90,11 @@ impl ProcReading {
     pub(crate) fn has_changed(&self) -> bool {
         self.idle_polls == 0
     }
+
+    fn record_idle(&mut self, read_at: Instant) {
+        self.idle_polls += 1;
+        (self.read_at, self.last_idle_at) = (read_at, Some(read_at));
+    }
 }
 
 impl ManagedProcesses {
@@ -296,15 +301,14 @@ impl ManagedProcess {
                 && reading.cpu_ns == cpu_ns
                 && !poll_number.is_multiple_of(FULL_POLL_PERIOD)
         }) {
-            (reading.idle_polls, reading.read_at, reading.last_idle_at) =
-                (reading.idle_polls + 1, read_at, Some(read_at));
+            reading.record_idle(read_at);
             return true;
         }
         if exec_lock::may_be_held(pid) {
             // The load meter does not read the counters of an idle process.
             if let Some(reading) = &mut self.reading {
-                (reading.idle_polls, reading.busy_polls) = (reading.idle_polls + 1, 0);
-                (reading.read_at, reading.last_idle_at) = (read_at, Some(read_at));
+                reading.busy_polls = 0;
+                reading.record_idle(read_at);
             }
             return true;
         }
@@ -315,8 +319,7 @@ impl ManagedProcess {
             self.reading.as_mut().filter(|reading| reading.stat == stat && !procfs::shows_runnable(&stat));
         if let Some(reading) = unchanged.as_mut().filter(|_| !poll_number.is_multiple_of(FULL_POLL_PERIOD)) {
             reading.cpu_ns = cpu_ns;
-            (reading.idle_polls, reading.read_at, reading.last_idle_at) =
-                (reading.idle_polls + 1, read_at, Some(read_at));
+            reading.record_idle(read_at);
             return true;
         }
         let process = procfs::process_from_stat(pid, &stat)

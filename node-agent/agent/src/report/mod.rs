@@ -7,7 +7,7 @@ use machine::accounts::user_name;
 use machine::sys::clock;
 use protocol::peer::{BodySample, NodeLoadSample, Report};
 use protocol::view::{
-    ClosedReason, Coverage, Flow, FlowKind, GuestSilence, LoggedEvent, Process, ProcessRef, ProcessState,
+    ClosedReason, Coverage, Flow, FlowKind, LoggedEvent, Process, ProcessRef, ProcessState,
 };
 
 use crate::bounds::VIEW_PROCESSES_MAX;
@@ -90,14 +90,7 @@ impl NodeStatusReporter {
         report.sample.closed = closed;
         report.moves = moves.progress();
         for process in &mut report.processes {
-            ProcessLocation {
-                node_name: process.at,
-                state: process.state,
-                epoch: process.epoch,
-                is_in_contact: process.is_in_contact,
-                guest_silence: process.guest_silence,
-                coverage: process.coverage,
-            } = locate_process(programs, moves, process.pid);
+            set_location(process, programs, moves);
         }
         let (now, old) =
             (Instant::now(), report.processes.iter().map(|process| process.pid).collect::<HashSet<_>>());
@@ -122,21 +115,19 @@ impl NodeStatusReporter {
         let start_ticks = programs.managed.get(pid).map_or(0, |managed| managed.start_ticks);
         let (process, read_at, has_changed) =
             reading.or_else(|| Some((exec_lock::known_process(pid, start_ticks)?, now, true)))?;
-        let ProcessLocation { node_name: at, state, epoch, is_in_contact, guest_silence, coverage } =
-            locate_process(programs, moves, pid);
+        let mut row = Process { pid, ..Process::default() };
+        set_location(&mut row, programs, moves);
         let family = programs.families.by_home_pid(pid).filter(|family| family.status.process.pid == pid);
         let calls = family.map(|family| (family.calls_per_s, family.call_bytes_per_s));
-        let is_at_home = at == programs.supervisor.node_name;
-        if state == ProcessState::Home && has_changed {
+        let is_at_home = row.at == programs.supervisor.node_name;
+        if row.state == ProcessState::Home && has_changed {
             programs.managed.refresh_user(&process);
         }
         let managed = programs.managed.get(pid);
         Some(Process {
-            pid,
             command: process.comm.clone(),
             user: user_name(process.uids[0]),
             home: programs.supervisor.node_name.clone(),
-            state,
             cpu_percent: is_at_home.then(|| self.sampler.cpu_percent(&process, read_at)),
             threads: process.thread_count,
             rss_bytes: is_at_home.then_some(process.rss_bytes),
@@ -144,16 +135,9 @@ impl NodeStatusReporter {
             call_bytes_per_s: calls.map_or(0.0, |(_, bytes)| bytes),
             effects: family.map_or(0, |family| family.status.effects),
             cached_calls: family.map_or(0, |family| family.status.cached_calls),
-            epoch,
             last_pause_us: managed.and_then(|managed| managed.last_pause_us),
             moves: managed.map_or(0, |managed| managed.moves),
-            at,
-            lineage: None,
-            confinement: None,
-            call_wait_percent: None,
-            is_in_contact,
-            guest_silence,
-            coverage,
+            ..row
         })
     }
 
@@ -216,29 +200,24 @@ fn pids_to_report(programs: &ProcessRegistry) -> Vec<u32> {
     pids
 }
 
-/// Returns the location of a process of this node, as last reported by its warden.
-fn locate_process(programs: &ProcessRegistry, moves: &ActiveMoves, pid: u32) -> ProcessLocation {
-    let family = programs.families.by_home_pid(pid);
-    let at = family.map_or(&programs.supervisor.node_name, |family| &family.status.at).clone();
-    let first = family.map_or(pid, |family| family.status.process.pid);
+/// Sets the location and migration state in the row of a process of this node, as last reported by its warden.
+fn set_location(row: &mut Process, programs: &ProcessRegistry, moves: &ActiveMoves) {
+    let family = programs.families.by_home_pid(row.pid);
+    row.at = family.map_or(&programs.supervisor.node_name, |family| &family.status.at).clone();
+    let first = family.map_or(row.pid, |family| family.status.process.pid);
     let moving = family.is_some_and(|family| family.status.moving) || moves.is_requested_for_pid(first);
-    let state = match (moving, at == programs.supervisor.node_name) {
+    row.state = match (moving, row.at == programs.supervisor.node_name) {
         (true, _) => ProcessState::Moving,
         (false, true) => ProcessState::Home,
         (false, false) => ProcessState::Away,
     };
-    let is_in_contact = family.is_some_and(|family| family.status.is_in_contact == Some(true));
-    ProcessLocation {
-        node_name: at,
-        state,
-        epoch: family.map_or(0, |family| family.status.epoch.0),
-        is_in_contact,
-        guest_silence: family.and_then(|family| family.status.guest_silence),
-        coverage: family
-            .filter(|_| state != ProcessState::Home)
-            .and_then(|family| family.status.recovery.as_ref())
-            .map(Coverage::from),
-    }
+    row.epoch = family.map_or(0, |family| family.status.epoch.0);
+    row.is_in_contact = family.is_some_and(|family| family.status.is_in_contact == Some(true));
+    row.guest_silence = family.and_then(|family| family.status.guest_silence);
+    row.coverage = family
+        .filter(|_| row.state != ProcessState::Home)
+        .and_then(|family| family.status.recovery.as_ref())
+        .map(Coverage::from);
 }
 
 /// Sums flows of the same kind between the same two nodes.
@@ -266,15 +245,4 @@ fn forwarded_call_flow(programs: &ProcessRegistry, family: &Family) -> Flow {
         calls_per_s: family.calls_per_s,
         bytes_per_s: family.call_bytes_per_s,
     }
-}
-
-/// The location and migration state of a process.
-struct ProcessLocation {
-    node_name: String,
-    state: ProcessState,
-    /// The family's epoch, or 0 if the process is at home.
-    epoch: u64,
-    is_in_contact: bool,
-    guest_silence: Option<GuestSilence>,
-    coverage: Option<Coverage>,
 }

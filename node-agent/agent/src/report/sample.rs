@@ -48,11 +48,7 @@ impl LoadSampler {
             cpus: u32::try_from(self.system.cpus().len()).unwrap_or(u32::MAX),
             mem_used_bytes: total.saturating_sub(procfs::available_memory_bytes().unwrap_or(0)),
             mem_total_bytes: total,
-            closed: None,
-            disk_fails: false,
-            is_balancing_off: false,
-            abilities: Default::default(),
-            recoveries: 0,
+            ..NodeLoadSample::default()
         }
     }
 

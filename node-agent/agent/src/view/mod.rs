@@ -156,11 +156,8 @@ fn node_row(node: &NodeSnapshot<'_>) -> Node {
         rtt_ms: node.rtt_ms.filter(|_| alive),
         last_seen_unix_ms: node.last_seen_unix_ms,
         load_history: node.load_history.clone(),
-        server: None,
-        requested_cpus: None,
         is_balancing_off: node.report.is_some_and(|report| report.sample.is_balancing_off),
-        gpus: 0,
-        gpus_in_use: 0,
+        ..Node::default()
     }
 }
 

@@ -98,9 +98,14 @@ impl ObservedRuns {
 
     /// Adds a guest and CPU time there to a run, and to the runs that enclose it.
     pub(crate) fn add_guest_cpu(&mut self, runs: &Runs, mark: RunMark, guest: &str, cpu_ms: u64) {
+        self.update_enclosing(runs, mark, |run| run.meter.add_guest_cpu(guest, cpu_ms));
+    }
+
+    /// Applies `update` to a run and to the runs that enclose it, if they are observed.
+    fn update_enclosing(&mut self, runs: &Runs, mark: RunMark, update: impl Fn(&mut ObservedRun)) {
         for (mark, _) in runs.enclosing_runs(mark) {
             if let Some(run) = self.0.get_mut(&mark) {
-                run.meter.add_guest_cpu(guest, cpu_ms);
+                update(run);
             }
         }
     }
@@ -132,23 +137,17 @@ impl ProcessRegistry {
     /// Records a failed migration for the reports of the process's runs.
     pub(crate) fn report_failed_migration(&mut self, process: &Process, reason: &Reason) {
         let Some(mark) = self.run_of(process.pid) else { return };
-        for (mark, _) in self.runs.enclosing_runs(mark) {
-            if let Some(run) = self.observed_runs.0.get_mut(&mark) {
-                let reason = reason.clone().map(|text| format!("{}: {text}", process.comm));
-                run.last_failure = Some(FailedMigration { pid: process.pid, at: Instant::now(), reason });
-            }
-        }
+        self.observed_runs.update_enclosing(&self.runs, mark, |run| {
+            let reason = reason.clone().map(|text| format!("{}: {text}", process.comm));
+            run.last_failure = Some(FailedMigration { pid: process.pid, at: Instant::now(), reason });
+        });
     }
 
     /// Counts the recovery of a family, for the metrics and for the reports of its runs. `member` may have exited by now.
     pub(crate) fn count_recovery(&mut self, family: &ProcessId, member: u32) {
         self.recovery_count += 1;
         let Some(mark) = self.away_usage.run_of(family).or_else(|| self.run_of(member)) else { return };
-        for (mark, _) in self.runs.enclosing_runs(mark) {
-            if let Some(run) = self.observed_runs.0.get_mut(&mark) {
-                run.meter.coverage.count_recovery();
-            }
-        }
+        self.observed_runs.update_enclosing(&self.runs, mark, |run| run.meter.coverage.count_recovery());
     }
 
     pub(crate) fn sample_runs(
