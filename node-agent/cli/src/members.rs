@@ -10,7 +10,9 @@ use serde::Serialize;
 use super::args::{CommonArgs, NodeVerb, TokenRole, TokenVerb};
 use super::show::request_view;
 use super::table::{self, Align, Column, format_duration, format_time_until};
-use super::{connect, print, print_report, print_status, print_versioned, request_agent, use_colour};
+use super::{
+    connect, print, print_report, print_status, print_versioned, request_agent, request_and_print, use_colour,
+};
 
 pub(super) fn describe_token(uses: u16, ttl: Duration) -> String {
     let uses = if uses == 1 { "single use".into() } else { format!("{uses} uses") };
@@ -86,13 +88,7 @@ pub(super) async fn run_node_verb(common: &CommonArgs, verb: NodeVerb) -> Result
         (false, true) => ("was not", "its role has not changed"),
     };
     let status = format!("{name} {role} a Raft server; {advice}");
-    match request_agent(common, &Request::SetRole { name, server }).await? {
-        Response::Ack => {
-            print_status(common, &status);
-            Ok(())
-        }
-        other => Err(unexpected_reply(&other)),
-    }
+    request_and_print(common, &Request::SetRole { name, server }, &status).await
 }
 
 pub(super) async fn request_revocation(common: &CommonArgs, request: &Request) -> Result<(), Failure> {

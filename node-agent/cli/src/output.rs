@@ -109,6 +109,17 @@ pub(super) fn warn(common: &CommonArgs, failure: &Failure) {
     }
 }
 
+/// Makes `failure` the command's result. An earlier failure is printed now, since only the last one is printed at exit.
+pub(super) fn print_and_replace_failure(
+    common: &CommonArgs,
+    result: &mut Result<(), Failure>,
+    failure: Failure,
+) {
+    if let Err(earlier) = std::mem::replace(result, Err(failure)) {
+        warn(common, &earlier);
+    }
+}
+
 /// Prints a failure to standard error, unless it has no text.
 pub(super) fn print_failure(failure: &Failure) {
     if failure.what.is_empty() && failure.why.is_empty() {

@@ -33,6 +33,15 @@ impl Stream {
     /// Both output streams.
     pub const ALL: [Stream; 2] = [Stream::Out, Stream::Err];
 
+    /// Returns the name of the stream in messages.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Stream::Out => "standard output",
+            Stream::Err => "standard error",
+        }
+    }
+
     fn file_path(self, dir: &Path, extension: impl Display) -> PathBuf {
         match self {
             Stream::Out => dir.join(format!("stdout.{extension}")),

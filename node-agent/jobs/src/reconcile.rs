@@ -111,38 +111,25 @@ impl AttemptReconciler {
         claim: ClaimRequest,
         end_reports: oneshot::Sender<EndReport>,
     ) -> (ReconcileResult, Option<JobParent>) {
-        let (mut parent, mut program_with_orphans, is_prefetch) = (None, None, claim.turn.is_some());
-        let mut suspension_report = None;
-        let outcome = self
-            .reconcile(claim, end_reports, &mut parent, &mut program_with_orphans, &mut suspension_report)
-            .await;
-        let (running_program, error) = match outcome {
-            Ok(program) => (program, None),
-            Err(error) => (None, Some(error)),
-        };
-        let is_prefetch_unused = is_prefetch && parent.is_none();
-        (
-            ReconcileResult {
-                running_program,
-                program_with_orphans,
-                error,
-                is_prefetch_unused,
-                suspension_report,
-            },
-            parent,
-        )
+        let (mut result, mut parent, is_prefetch) = (ReconcileResult::default(), None, claim.turn.is_some());
+        match self.reconcile(claim, end_reports, &mut parent, &mut result).await {
+            Ok(program) => result.running_program = program,
+            Err(error) => result.error = Some(error),
+        }
+        result.is_prefetch_unused = is_prefetch && parent.is_none();
+        (result, parent)
     }
 
     /// Performs actions until the attempt needs none. Returns the program if it is running. Sets `parent` if it started
-    /// one, `leftovers` if descendants of an exited program keep running, and `report` if there is one.
+    /// one, and the orphans and the suspension report in `result` if there are any.
     async fn reconcile(
         &self,
         claim: ClaimRequest,
         end_reports: oneshot::Sender<EndReport>,
         parent: &mut Option<JobParent>,
-        leftovers: &mut Option<StartedProcess>,
-        report: &mut Option<SuspensionReport>,
+        result: &mut ReconcileResult,
     ) -> Result<Option<StartedProcess>, ReconcileError> {
+        let ReconcileResult { program_with_orphans: leftovers, suspension_report: report, .. } = result;
         let desired = match (self.desired_state, claim.turn) {
             (Some(desired), _) => desired,
             (None, Some(turn)) => {

@@ -13,19 +13,28 @@ use crate::values::{MemoryFormat, format_memory};
 pub(crate) type State = (&'static str, &'static str);
 
 pub(crate) const PENDING: State = ("PENDING", "PD");
+const RUNNING: State = ("RUNNING", "R");
+const COMPLETING: State = ("COMPLETING", "CG");
+const COMPLETED: State = ("COMPLETED", "CD");
+const FAILED: State = ("FAILED", "F");
+const TIMEOUT: State = ("TIMEOUT", "TO");
+const OUT_OF_MEMORY: State = ("OUT_OF_MEMORY", "OOM");
+const CANCELLED: State = ("CANCELLED", "CA");
+const NODE_FAIL: State = ("NODE_FAIL", "NF");
+const SUSPENDED: State = ("SUSPENDED", "S");
 
 /// The states that a task can have, followed by those that a client may still ask for.
 pub(crate) const STATES: [State; 24] = [
     PENDING,
-    ("RUNNING", "R"),
-    ("COMPLETING", "CG"),
-    ("COMPLETED", "CD"),
-    ("FAILED", "F"),
-    ("TIMEOUT", "TO"),
-    ("OUT_OF_MEMORY", "OOM"),
-    ("CANCELLED", "CA"),
-    ("NODE_FAIL", "NF"),
-    ("SUSPENDED", "S"),
+    RUNNING,
+    COMPLETING,
+    COMPLETED,
+    FAILED,
+    TIMEOUT,
+    OUT_OF_MEMORY,
+    CANCELLED,
+    NODE_FAIL,
+    SUSPENDED,
     ("BOOT_FAIL", "BF"),
     ("CONFIGURING", "CF"),
     ("DEADLINE", "DL"),
@@ -47,30 +56,17 @@ pub(crate) fn state(task: &TaskDetails) -> State {
         Cancelled, Deferred, Dependent, Done, Failed, Held, HeldByRoot, Lost, OutOfMemory, Queued, Running,
         Stopping, Suspended, Throttled, TimeLimit,
     };
-    let [
-        pending,
-        running,
-        completing,
-        completed,
-        failed,
-        timeout,
-        out_of_memory,
-        cancelled,
-        node_fail,
-        suspended,
-        ..,
-    ] = STATES;
     match task.state {
-        Queued | Held | HeldByRoot | Dependent | Deferred | Throttled => pending,
-        Running => running,
-        Suspended => suspended,
-        Stopping => completing,
-        Done => completed,
-        Failed => failed,
-        TimeLimit => timeout,
-        OutOfMemory => out_of_memory,
-        Cancelled => cancelled,
-        Lost => node_fail,
+        Queued | Held | HeldByRoot | Dependent | Deferred | Throttled => PENDING,
+        Running => RUNNING,
+        Suspended => SUSPENDED,
+        Stopping => COMPLETING,
+        Done => COMPLETED,
+        Failed => FAILED,
+        TimeLimit => TIMEOUT,
+        OutOfMemory => OUT_OF_MEMORY,
+        Cancelled => CANCELLED,
+        Lost => NODE_FAIL,
     }
 }
 

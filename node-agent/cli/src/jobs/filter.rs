@@ -9,10 +9,9 @@ use protocol::api::job_client::JobClient;
 use protocol::api::jobs::{JobFilter, JobRequest, JobResponse, JobRow};
 
 use super::args::JobsArgs;
-use super::targets::print_and_replace_failure;
 use super::{describe_job, unexpected_reply};
 use crate::args::CommonArgs;
-use crate::print_status;
+use crate::output::{print_and_replace_failure, print_status};
 use crate::values::{self, PointInTime};
 
 /// The flags that select jobs.

@@ -16,7 +16,7 @@ use super::args::LogsArgs;
 use super::describe_job;
 use super::filter::Pages;
 use crate::args::CommonArgs;
-use crate::output::{print_status, warn};
+use crate::output::{print_and_replace_failure, print_status, warn};
 use reader::OutputReader;
 
 mod reader;
@@ -46,7 +46,7 @@ pub(crate) async fn print_job_output(common: &CommonArgs, args: LogsArgs) -> Res
             match show_task(common, &mut agent, task, &args, &mut files).await {
                 // Output that is gone, or a home that is down, must not hide the other tasks.
                 Err(failure) if matches!(failure.code, ExitCode::NotFound | ExitCode::NoAgent) => {
-                    super::targets::print_and_replace_failure(common, &mut result, failure);
+                    print_and_replace_failure(common, &mut result, failure);
                 }
                 shown => shown?,
             }

@@ -13,7 +13,7 @@ use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::args::CommonArgs;
-use super::output::warn;
+use super::output::{print_and_replace_failure, warn};
 use super::{
     OrFail, WATCH_INTERVAL, connect, print_status, print_table, print_versioned, run_or_repeat_verb,
     use_colour,
@@ -68,10 +68,7 @@ pub(super) fn list_jobs(common: &CommonArgs, args: &JobsArgs) -> Result<(), Fail
         let mut client = connect(common).await?;
         let (mut rows, mut more) = (Vec::new(), 0);
         for job in jobs.iter().cloned().map(Some).chain(jobs.is_empty().then_some(None)) {
-            let response = send_job_request(&mut client, filter::list_request(args, job)).await?;
-            let JobResponse::Rows { rows: page, more: omitted } = response else {
-                return Err(unexpected_reply(&response));
-            };
+            let (page, omitted) = request_rows(&mut client, filter::list_request(args, job)).await?;
             let mut page = page.into_iter();
             rows.extend(page.by_ref().take(LISTED_ROWS_MAX - rows.len()));
             more = omitted.saturating_add(more).saturating_add(u32::try_from(page.len()).unwrap_or(u32::MAX));
@@ -114,7 +111,7 @@ pub(super) async fn signal_jobs(common: &CommonArgs, args: KillArgs) -> Result<(
             None => JobRequest::Kill { job, signal },
         };
         let killed = apply_to_jobs(common, jobs, VerbReversibility::Irreversible, request).await;
-        killed.unwrap_or_else(|failure| targets::print_and_replace_failure(common, &mut result, failure));
+        killed.unwrap_or_else(|failure| print_and_replace_failure(common, &mut result, failure));
     }
     result
 }
@@ -133,9 +130,7 @@ pub(super) async fn suspend_jobs(common: &CommonArgs, args: JobListArgs) -> Resu
     };
     let mut result = Ok(());
     for job in values::expand_task_ranges(args.jobs)? {
-        suspend(&job)
-            .await
-            .unwrap_or_else(|failure| targets::print_and_replace_failure(common, &mut result, failure));
+        suspend(&job).await.unwrap_or_else(|failure| print_and_replace_failure(common, &mut result, failure));
     }
     result
 }
@@ -154,16 +149,27 @@ pub(super) async fn resume_jobs(common: &CommonArgs, args: JobListArgs) -> Resul
         };
         match release.await {
             Ok(job) => released.push(job),
-            Err(failure) => targets::print_and_replace_failure(common, &mut result, failure),
+            Err(failure) => print_and_replace_failure(common, &mut result, failure),
         }
     }
     for (description, job) in released {
         match agent.await_resumption(job).await {
             Ok(outcome) => print_status(common, &outcome.describe(&description)),
-            Err(failure) => targets::print_and_replace_failure(common, &mut result, failure),
+            Err(failure) => print_and_replace_failure(common, &mut result, failure),
         }
     }
     result
+}
+
+/// Sends a request that is answered with rows. Also returns the number of further rows that match.
+pub(super) async fn request_rows(
+    client: &mut Client,
+    request: JobRequest,
+) -> Result<(Vec<JobRow>, u32), Failure> {
+    match send_job_request(client, request).await? {
+        JobResponse::Rows { rows, more } => Ok((rows, more)),
+        other => Err(unexpected_reply(&other)),
+    }
 }
 
 pub(super) async fn requeue_jobs(common: &CommonArgs, args: JobListArgs) -> Result<(), Failure> {
@@ -200,9 +206,8 @@ pub(super) async fn running_tasks_by_home(
     let here = super::show::request_view(client, false).await?.node;
     let deadline = Instant::now() + START_REPORT_TIMEOUT;
     let (rows, more) = loop {
-        let response =
-            send_job_request(client, JobRequest::List { job: Some(job.to_owned()), all: false }).await?;
-        let JobResponse::Rows { rows, more } = response else { return Err(unexpected_reply(&response)) };
+        let (rows, more) =
+            request_rows(client, JobRequest::List { job: Some(job.to_owned()), all: false }).await?;
         // A program runs before its PID is in the queue, and can ask for its own move.
         let is_starting =
             rows.iter().all(|row| row.pid.is_none()) && rows.iter().any(|row| row.state == "starting");

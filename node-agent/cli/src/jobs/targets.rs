@@ -14,7 +14,7 @@ use rustix::process::Signal;
 
 use super::{send_job_request, unexpected_reply};
 use crate::args::CommonArgs;
-use crate::output::{confirm, warn};
+use crate::output::{confirm, print_and_replace_failure};
 use crate::process_name::ProcessName;
 use crate::remote::signal_remote_process;
 use crate::{connect, print_status, show};
@@ -50,17 +50,6 @@ pub(super) async fn apply_to_jobs(
         applied.unwrap_or_else(|failure| print_and_replace_failure(common, &mut result, failure));
     }
     result
-}
-
-/// Makes `failure` the command's result. An earlier failure is printed now, since only the last one is printed at exit.
-pub(super) fn print_and_replace_failure(
-    common: &CommonArgs,
-    result: &mut Result<(), Failure>,
-    failure: Failure,
-) {
-    if let Err(earlier) = std::mem::replace(result, Err(failure)) {
-        warn(common, &earlier);
-    }
 }
 
 async fn apply_to_job(

@@ -17,7 +17,7 @@ use ports::servers::queue::client;
 use super::args::{RecvArgs, SendArgs};
 use super::{own_ports_dir, port_failure, ports_root};
 use crate::args::CommonArgs;
-use crate::output::{print_bytes, print_status};
+use crate::output::{print_and_replace_failure, print_bytes, print_status};
 
 pub(super) fn run_call(common: &CommonArgs, port: &str, request: OsString) -> Result<(), Failure> {
     let request = read_message_body(request)?;
@@ -148,11 +148,11 @@ fn report_failures(
     common: &CommonArgs,
     results: impl Iterator<Item = Result<(), Failure>>,
 ) -> Result<(), Failure> {
-    let last = results.filter_map(Result::err).reduce(|earlier, later| {
-        crate::output::warn(common, &earlier);
-        later
-    });
-    last.map_or(Ok(()), Err)
+    let mut result = Ok(());
+    results
+        .filter_map(Result::err)
+        .for_each(|failure| print_and_replace_failure(common, &mut result, failure));
+    result
 }
 
 fn wait_timeout(common: &CommonArgs, no_wait: bool) -> Option<Duration> {

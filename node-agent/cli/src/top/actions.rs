@@ -25,11 +25,9 @@ use crate::{connect, drain};
 /// Executes requests concurrently and reports their outcomes, until the dashboard has exited.
 pub(super) async fn execute_all(feed: &Feed, mut requests: mpsc::UnboundedReceiver<Request>) {
     let execute_and_report = |request: Request| async move {
-        let event = match execute(feed, &request).await {
-            Ok(Reply::Text(text)) => Event::RequestDone(request, RequestOutcome::Done(text)),
-            Ok(Reply::Options(process, options)) => Event::MoveOptions { process, options },
-            Err(failure) => Event::RequestDone(request, RequestOutcome::Failed(failure.to_string())),
-        };
+        let event = execute(feed, &request).await.unwrap_or_else(|failure| {
+            Event::RequestDone(request, RequestOutcome::Failed(failure.to_string()))
+        });
         feed.send(event);
         feed.changed.notify_waiters();
     };
@@ -37,12 +35,7 @@ pub(super) async fn execute_all(feed: &Feed, mut requests: mpsc::UnboundedReceiv
     requests.for_each_concurrent(CONCURRENT_REQUESTS_MAX, execute_and_report).await;
 }
 
-enum Reply {
-    Text(String),
-    Options(ProcessRef, Vec<MoveOption>),
-}
-
-async fn execute(feed: &Feed, request: &Request) -> Result<Reply, Failure> {
+async fn execute(feed: &Feed, request: &Request) -> Result<Event, Failure> {
     let common = &feed.common;
     let name = |process: &ProcessRef| ProcessName::seen_from(&feed.node, process);
     let text = match request {
@@ -60,7 +53,7 @@ async fn execute(feed: &Feed, request: &Request) -> Result<Reply, Failure> {
         }
         Request::MoveOptions { process } => {
             let report = fetch_why_report(common, &name(process), None).await?;
-            return Ok(Reply::Options(process.clone(), rank_nodes(&report)?));
+            return Ok(Event::MoveOptions { process: process.clone(), options: rank_nodes(&report)? });
         }
         Request::Why { process } => {
             describe_why_report(common, &fetch_why_report(common, &name(process), None).await?).await
@@ -99,7 +92,7 @@ async fn execute(feed: &Feed, request: &Request) -> Result<Reply, Failure> {
         }
         Request::Quit => String::new(),
     };
-    Ok(Reply::Text(text))
+    Ok(Event::RequestDone(request.clone(), RequestOutcome::Done(text)))
 }
 
 async fn migrate(feed: &Feed, process: &ProcessName, to: Target) -> Result<String, Failure> {

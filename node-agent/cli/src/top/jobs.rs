@@ -7,44 +7,33 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
-use protocol::api::jobs::{JobFilter, JobRequest, JobResponse, JobRow};
+use protocol::api::jobs::{JobFilter, JobRequest, JobRow};
 use protocol::view::RECENT_JOBS_MS;
 use tui::{Event, JobList};
 
 use super::{Feed, refresh_interval};
 use crate::connect;
 use crate::jobs::filter::{next_page, unix_ms_ago};
-use crate::jobs::{send_job_request, unexpected_reply};
+use crate::jobs::request_rows;
 
-/// Sends the dashboard the jobs that are active or have ended recently.
-pub(super) async fn follow_jobs(feed: &Feed) {
-    follow(feed, None, Event::Jobs).await;
-}
-
-/// Sends the dashboard the tasks of an array.
-pub(super) async fn follow_tasks(feed: &Feed, job: String) {
-    follow(feed, Some(&job), |tasks| Event::Tasks { job: job.clone(), tasks }).await;
-}
-
-async fn follow(feed: &Feed, job: Option<&str>, event: impl Fn(JobList) -> Event) {
+/// Sends the dashboard the tasks of the array `job`, or without one the jobs that are active or have ended recently.
+pub(super) async fn follow(feed: &Feed, job: Option<String>) {
     loop {
-        let fetched = fetch(feed, job).await;
+        let fetched = fetch(feed, job.as_deref()).await;
         let list = fetched
             .unwrap_or_else(|failure| JobList { error: Some(failure.to_string()), ..JobList::default() });
         let interval = refresh_interval(JOBS_INTERVAL, list.rows.len());
-        feed.send(event(list));
+        feed.send(match job.clone() {
+            Some(job) => Event::Tasks { job, tasks: list },
+            None => Event::Jobs(list),
+        });
         feed.pause(interval).await;
     }
 }
 
 async fn fetch(feed: &Feed, job: Option<&str>) -> Result<JobList, Failure> {
     let mut client = connect(&feed.common).await?;
-    let mut request = async |request: JobRequest| -> Result<Rows, Failure> {
-        match send_job_request(&mut client, request).await? {
-            JobResponse::Rows { rows, more } => Ok((rows, more)),
-            other => Err(unexpected_reply(&other)),
-        }
-    };
+    let mut request = async |request: JobRequest| request_rows(&mut client, request).await;
     let since = unix_ms_ago(Duration::from_millis(RECENT_JOBS_MS));
     let selected = match job {
         Some(job) => select_tasks(job, &mut request).await,

@@ -101,10 +101,7 @@ impl StreamTail {
             self.bytes.drain(..excess);
         }
         self.is_finished = latest.is_finished && !latest.will_retry;
-        let name = match self.stream {
-            Stream::Out => "standard output",
-            Stream::Err => "standard error",
-        };
+        let name = self.stream.name();
         self.note = match (latest.file, latest.dropped_bytes) {
             (Some(path), _) => {
                 let error =

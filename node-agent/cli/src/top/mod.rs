@@ -138,10 +138,10 @@ impl Feed {
             () = stop => self.send(Event::Exit),
             () = actions::execute_all(self, requests) => {}
             () = views::follow(self) => {}
-            () = jobs::follow_jobs(self) => {}
+            () = jobs::follow(self, None) => {}
             () = flows::follow(self, topics.flows) => {}
             () = subscription::follow(topics.usage, async |()| usage::follow(self).await) => {}
-            () = subscription::follow(topics.tasks, async |job: String| jobs::follow_tasks(self, job).await) => {}
+            () = subscription::follow(topics.tasks, async |job: String| jobs::follow(self, Some(job)).await) => {}
             () = subscription::follow(topics.log, async |task: String| log::follow(self, &log_requests, task).await) => {}
         }
     }

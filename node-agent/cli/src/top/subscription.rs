@@ -15,6 +15,7 @@ pub(super) struct Topics {
 }
 
 /// The dashboard's end of [`Topics`].
+#[derive(Default)]
 pub(super) struct Publisher {
     flows: watch::Sender<Option<()>>,
     usage: watch::Sender<Option<()>>,
@@ -23,12 +24,7 @@ pub(super) struct Publisher {
 }
 
 pub(super) fn channel() -> (Publisher, Topics) {
-    let publisher = Publisher {
-        flows: watch::Sender::new(None),
-        usage: watch::Sender::new(None),
-        tasks: watch::Sender::new(None),
-        log: watch::Sender::new(None),
-    };
+    let publisher = Publisher::default();
     let topics = Topics {
         flows: publisher.flows.subscribe(),
         usage: publisher.usage.subscribe(),

@@ -76,22 +76,13 @@ pub(super) fn check_free_cores(
     let in_cluster: i64 = nodes.iter().filter(|node| node.is_reachable).map(balance).sum();
     let free = allowed().map(|node| node.cores_free.max(0)).sum::<i64>().min(in_cluster).max(0);
     let cores: u64 = allowed().map(|node| u64::from(node.resources.cores)).sum();
+    let others = || reach.describe_others(accepting());
     if free < needed {
-        return Err(WaitReason::TooFewFreeCores {
-            free,
-            cores,
-            needed,
-            others: reach.describe_others(accepting()),
-        });
+        return Err(WaitReason::TooFewFreeCores { free, cores, needed, others: others() });
     }
     let together = i64::from(cores_together(spec, nodes));
     if needed > 0 && allowed().all(|node| node.cores_free < together) {
-        return Err(WaitReason::TooFewCoresOnOneNode {
-            free,
-            cores,
-            needed,
-            others: reach.describe_others(accepting()),
-        });
+        return Err(WaitReason::TooFewCoresOnOneNode { free, cores, needed, others: others() });
     }
     Ok(())
 }

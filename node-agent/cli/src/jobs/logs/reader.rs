@@ -89,7 +89,7 @@ impl<'a> OutputReader<'a> {
             file_error,
             ..
         } = output;
-        let name = self.stream_name();
+        let name = self.stream.name();
         if offset > self.offset {
             print_status(
                 common,
@@ -157,13 +157,6 @@ impl<'a> OutputReader<'a> {
             None if self.row.attempt == 0 => ", but the job has not started".to_owned(),
             None => String::new(),
         };
-        print_status(common, &format!("{} goes to {path}{place}", self.stream_name()));
-    }
-
-    fn stream_name(&self) -> &'static str {
-        match self.stream {
-            Stream::Out => "standard output",
-            Stream::Err => "standard error",
-        }
+        print_status(common, &format!("{} goes to {path}{place}", self.stream.name()));
     }
 }
