@@ -22,13 +22,8 @@ pub enum Event {
         /// Row of the pointer.
         row: u16,
     },
-    /// The terminal has a new size, in cells.
-    Resize {
-        /// New width.
-        columns: u16,
-        /// New height.
-        rows: u16,
-    },
+    /// The terminal has a new size.
+    Resize,
     /// A new snapshot of the cluster's nodes and processes. Every screen needs it.
     View(Box<View>),
     /// The jobs of all users that are active or ended in the last hour, in any order. Every screen needs them.

@@ -95,7 +95,7 @@ pub fn run(
                 {
                     pace.on_data_change(now, app.refresh_rate_hz());
                 }
-                Event::Resize { .. } => pace.on_resize(now),
+                Event::Resize => pace.on_resize(now),
                 _ => pace.on_input(now),
             }
             match update(&mut app, event) {

@@ -181,7 +181,7 @@ impl App {
             Event::Mouse { action, column, row } => return self.handle_mouse(action, column, row),
             Event::Exit => return Some(Request::Quit),
             // Each frame is laid out for the size of its buffer.
-            Event::Resize { .. } => {}
+            Event::Resize => {}
             Event::View(view) => self.receive_view(*view),
             Event::Jobs(jobs) => self.data.set_jobs(jobs),
             Event::Tasks { job, tasks } if self.array_in_view() == Some(job.as_str()) => {

@@ -127,6 +127,9 @@ fn describe(indices: &[usize], all: &[Conversation], data: &Data) -> FlowRow {
     let conversations = indices.iter().map(|&index| &all[index]).collect_vec();
     let ends =
         conversations.iter().flat_map(|&conversation| [&conversation.from, &conversation.to]).collect_vec();
+    let fastest = |rate: fn(&Conversation) -> Option<f32>| {
+        conversations.iter().copied().filter_map(rate).reduce(f32::max)
+    };
     FlowRow {
         key: row_key((identity(&first.from), identity(&first.to), &first.by)),
         conversations: indices.to_vec(),
@@ -134,14 +137,8 @@ fn describe(indices: &[usize], all: &[Conversation], data: &Data) -> FlowRow {
         peer: Some(first.to.clone()),
         user: ends.iter().find_map(|end| owner(end, data)).unwrap_or_default(),
         kind: first.by.clone(),
-        bytes_per_s: conversations
-            .iter()
-            .filter_map(|conversation| conversation.bytes_per_s)
-            .reduce(f32::max),
-        messages_per_s: conversations
-            .iter()
-            .filter_map(|conversation| conversation.messages_per_s)
-            .reduce(f32::max),
+        bytes_per_s: fastest(|conversation| conversation.bytes_per_s),
+        messages_per_s: fastest(|conversation| conversation.messages_per_s),
         ..with_words(&first.by, &ends)
     }
 }

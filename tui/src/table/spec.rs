@@ -55,6 +55,11 @@ impl Row {
     pub(crate) fn new(key: u64, index: usize, parent: Option<usize>) -> Row {
         Row { key, index, parent, ..Row::default() }
     }
+
+    /// Returns one top-level row for each item of a list, given what identifies the items.
+    pub(crate) fn list(identities: impl Iterator<Item = impl Hash>) -> Vec<Row> {
+        identities.enumerate().map(|(index, identity)| Row::new(row_key(identity), index, None)).collect()
+    }
 }
 
 /// Returns the [`Row::key`] for whatever identifies an item.
@@ -130,16 +135,8 @@ impl Column {
         help: &'static str,
         value: ValueOf,
     ) -> Column {
-        Column {
-            title,
-            help,
-            width: Width::Fit(16),
-            hide_rank,
-            is_right_aligned: true,
-            is_filterable: false,
-            value,
-            show: show_value,
-        }
+        let column = Column::text(title, Width::Fit(16), hide_rank, help, value);
+        Column { is_right_aligned: true, is_filterable: false, ..column }
     }
 
     /// Creates the column `USER`, by which the table can be limited to the viewer's own rows.

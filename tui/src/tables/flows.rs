@@ -9,7 +9,7 @@ use crate::data::{Data, Subject};
 use crate::format::{counted, format_byte_rate};
 use crate::graph::{peak, progress_bar, sparkline};
 use crate::table::spec::Width::{Fit, Fixed, Flexible};
-use crate::table::spec::{CellInput, Column, NEVER_SHOWN, Row, RowOptions, TableSpec, Value, row_key};
+use crate::table::spec::{CellInput, Column, NEVER_SHOWN, Row, RowOptions, TableSpec, Value};
 use crate::text::{Text, clip};
 use crate::theme::Tone;
 
@@ -166,9 +166,7 @@ fn rows(data: &Data, _: RowOptions) -> Vec<Row> {
 }
 
 fn traffic_rows(data: &Data, _: RowOptions) -> Vec<Row> {
-    let pairs = data.flows.snapshot.traffic.iter().enumerate();
-    let mut rows: Vec<Row> =
-        pairs.map(|(index, pair)| Row::new(row_key((&pair.from, &pair.to)), index, None)).collect();
+    let mut rows = Row::list(data.flows.snapshot.traffic.iter().map(|pair| (&pair.from, &pair.to)));
     rows.sort_by_cached_key(|row| rate_step(traffic(data, row.index).total_bytes_per_s()));
     rows
 }

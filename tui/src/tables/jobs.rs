@@ -225,8 +225,7 @@ fn active_rows(data: &Data, _: RowOptions) -> Vec<Row> {
 
 fn rows(data: &Data, options: RowOptions) -> Vec<Row> {
     let jobs = &data.jobs.list.rows;
-    let mut rows: Vec<Row> =
-        jobs.iter().enumerate().map(|(index, job)| Row::new(row_key(&job.id), index, None)).collect();
+    let mut rows = Row::list(jobs.iter().map(|job| &job.id));
     rows.sort_by_cached_key(|row| {
         let job = &jobs[row.index];
         let number = job.id.parse::<u64>().unwrap_or(0);

@@ -7,7 +7,7 @@ use crate::data::{Data, Subject};
 use crate::format::{format_bytes, format_cores};
 use crate::graph::{sparkline, stacked_bar};
 use crate::table::spec::Width::{Fit, Fixed, Flexible};
-use crate::table::spec::{CellInput, Column, Row, RowOptions, TableSpec, Value, natural_key, row_key};
+use crate::table::spec::{CellInput, Column, Row, RowOptions, TableSpec, Value, natural_key};
 use crate::text::Text;
 use crate::theme::Tone;
 
@@ -91,14 +91,7 @@ pub(super) static USERS: TableSpec = TableSpec {
     placeholder: "no user has work here",
     tree_column: 0,
     revision: |data| data.revisions.view,
-    rows: |data, _| {
-        data.cores
-            .users
-            .iter()
-            .enumerate()
-            .map(|(index, user)| Row::new(row_key(&user.name), index, None))
-            .collect()
-    },
+    rows: |data, _| Row::list(data.cores.users.iter().map(|user| &user.name)),
     subject: |data, index| Subject::User(&user(data, index).name),
     columns: &[
         Column::user(0, |data, index| Value::Text(&user(data, index).name)),
@@ -151,8 +144,7 @@ fn user(data: &Data, index: usize) -> &UserLoad {
 
 fn node_rows(data: &Data, _: RowOptions) -> Vec<Row> {
     let nodes = &data.view.nodes;
-    let mut rows: Vec<Row> =
-        nodes.iter().enumerate().map(|(index, node)| Row::new(row_key(&node.name), index, None)).collect();
+    let mut rows = Row::list(nodes.iter().map(|node| &node.name));
     rows.sort_by_key(|row| {
         let node = &nodes[row.index];
         (node.state == NodeState::Ok, node.closed.is_none(), natural_key(&node.name))

@@ -72,7 +72,7 @@ fn has_hung_up() -> bool {
 
 fn translate(event: &event::Event) -> Option<Event> {
     match *event {
-        event::Event::Resize(columns, rows) => Some(Event::Resize { columns, rows }),
+        event::Event::Resize(..) => Some(Event::Resize),
         event::Event::Key(key) if !key.is_release() => translate_key(key).map(Event::Key),
         event::Event::Mouse(mouse) => translate_mouse(mouse),
         _ => None,
