@@ -61,10 +61,12 @@ impl Survey<'_> {
         usages: &[FamilyUsage],
     ) -> Option<(Vec<Resident>, Surroundings, Vec<Verdict>)> {
         let Survey { context, state, .. } = *self;
-        let residents: Vec<Resident> = usages.iter().map(|usage| self.resident(usage)).collect();
+        let mut residents: Vec<Resident> = usages.iter().map(|usage| self.resident(usage)).collect();
         let leaving = state.departures.iter().filter_map(|process| state.meter.get(process));
         let load = leaving.fold(state.load(context)?, |load, one| load.plus_load(-one.demand, -one.mem_mib));
         let node = self.surroundings(load, &residents);
+        let is_free = |index: usize| self.may_evict(&usages[index].process, Cause::Memory);
+        node.choose_for_memory(&mut residents, is_free, &state.tunables);
         let verdicts = usages.iter().zip(&residents).map(|(FamilyUsage { process, .. }, resident)| {
             state.decide(process.pid, Facts::Here(resident, &node), || self.restraints_at_source(process))
         });
@@ -171,6 +173,7 @@ impl Survey<'_> {
             peers: usage.peers.clone(),
             history: state.records.history(process),
             contention: state.records.get(process).map(|record| record.contention).unwrap_or_default(),
+            is_outranked_for_memory: false,
             at_home,
         }
     }
@@ -197,7 +200,8 @@ impl Survey<'_> {
                 .collect(),
             distance: cluster.distance().clone(),
             migrations_per_s,
-            seed: now.subsec_nanos().into(),
+            // The requests of one pass have the same time.
+            seed: u64::from(now.subsec_nanos()) + departures.iter().count() as u64,
         }
     }
 

@@ -111,6 +111,8 @@ pub struct Resident {
     pub history: MigrationHistory,
     /// Since when other processes have competed with it.
     pub contention: Contention,
+    /// Whether it is no [candidate](super::memory_relief::candidates) for freeing memory, because others are better ones.
+    pub is_outranked_for_memory: bool,
     /// `None` at a guest.
     pub at_home: Option<AtHome>,
 }

@@ -26,6 +26,25 @@ pub fn is_low_on_memory(source: &NodeLoad, pressure: MemoryPressure, tunables: &
         || pressure.stalled_percent > LOW_MEMORY_STALL_PERCENT
 }
 
+/// Returns the processes that are considered for freeing memory: those that free enough, smallest first, and then the others,
+/// largest first. If none of these fits anywhere, sending smaller ones away would not help.
+#[must_use]
+pub fn candidates<T>(
+    source: &NodeLoad,
+    mut processes: Vec<T>,
+    mem_mib: impl Fn(&T) -> f64,
+    tunables: &Tunables,
+) -> Vec<T> {
+    let excess_mib = source.mem_used_mib() - tunables.evict_memory_fraction * source.mem_total_mib();
+    processes.sort_by(|a, b| {
+        let (a, b) = (mem_mib(a), mem_mib(b));
+        let (size, is_enough) = (a.total_cmp(&b), a >= excess_mib);
+        (b >= excess_mib).cmp(&is_enough).then(if is_enough { size } else { size.reverse() })
+    });
+    processes.truncate(tunables.target_queries_max);
+    processes
+}
+
 /// Returns the migrations that would free memory, best first: the smallest process that frees enough, or else the
 /// largest. Each process is paired with the targets that have capacity for it, best first. At most
 /// [`Tunables::target_queries_max`] processes and as many targets per process are returned.
@@ -36,22 +55,16 @@ pub fn rank<D: NodeRtt>(
     context: &RankingContext<'_, D>,
 ) -> Vec<Proposal> {
     let tunables = context.tunables;
-    let excess_mib = source.mem_used_mib() - tunables.evict_memory_fraction * source.mem_total_mib();
     let movable = |process: &&Process<'_>| process.history.may_leave(Cause::Memory, context.now, tunables);
-    let mut leaving: Vec<&Process<'_>> = processes.iter().filter(movable).collect();
-    // Processes that free enough memory come first, smallest first; then the others, largest first.
-    leaving.sort_by(|a, b| {
-        let (enough_a, enough_b) = (a.mem_mib >= excess_mib, b.mem_mib >= excess_mib);
-        let size = a.mem_mib.total_cmp(&b.mem_mib);
-        enough_b.cmp(&enough_a).then(if enough_a { size } else { size.reverse() })
-    });
+    let leaving =
+        candidates(source, processes.iter().filter(movable).collect(), |process| process.mem_mib, tunables);
     // A home or a peer's node may also be in the window; do not list it twice.
     let is_unseen = |node: &&NodeLoad| !context.target_loads.iter().any(|seen| seen.node == node.node);
     let affine_nodes = context.home_and_peer_loads.iter().filter(is_unseen);
     let open = |target: &&NodeLoad| target.node != source.node && target.admission.is_open();
     let open: Vec<&NodeLoad> = context.target_loads.iter().chain(affine_nodes).filter(open).collect();
     let mut proposals = Vec::new();
-    for process in leaving.into_iter().take(tunables.target_queries_max) {
+    for process in leaving {
         let propose = |target: &NodeLoad| {
             let mut estimate =
                 estimate(process, source, target, context.distance, context.benefit_min_s, tunables);

@@ -104,6 +104,7 @@ fn forbids(restraint: Restraint, verdict: Verdict, is_away: bool) -> bool {
         Pinned => cause.is_load_balancing() || !is_away,
         CoolingDown => cause.is_load_balancing() && !is_away,
         PlacedByAdoption if matches!(verdict, Verdict::Return(ReturnReason::Costly(_))) => false,
+        PlacedByAdoption if cause == Cause::Memory => !is_away,
         PlacedByAdoption | UnlistedSharers => matches!(cause, Cause::Start | Cause::Benefit),
         NotExecuted => cause == Cause::Start,
         Confined | HomeClosed => matches!(verdict, Verdict::Return(_)),
@@ -116,6 +117,7 @@ fn departure(resident: &Resident, node: &Surroundings, tunables: &Tunables) -> R
         Some(Verdict::Leave(cause, Some(best)))
     };
     if memory_relief::is_low_on_memory(&node.load, node.pressure, tunables)
+        && !resident.is_outranked_for_memory
         && let Some(verdict) = leave(Cause::Memory)
     {
         return Ok(verdict);
@@ -220,6 +222,25 @@ fn adoption(process: &YoungProcess) -> Result<Verdict, StayReason> {
 }
 
 impl Surroundings {
+    /// Marks all residents but the best for freeing memory, if this node is low on it. `is_free` takes the index of one.
+    pub fn choose_for_memory(
+        &self,
+        residents: &mut [Resident],
+        is_free: impl Fn(usize) -> bool,
+        tunables: &Tunables,
+    ) {
+        if !memory_relief::is_low_on_memory(&self.load, self.pressure, tunables) {
+            return;
+        }
+        let may_leave = |index: &usize| {
+            residents[*index].history.may_leave(Cause::Memory, self.now, tunables) && is_free(*index)
+        };
+        let movable = (0..residents.len()).filter(may_leave).collect();
+        let best =
+            memory_relief::candidates(&self.load, movable, |index| residents[*index].mem_mib, tunables);
+        (0..).zip(residents).for_each(|(index, one)| one.is_outranked_for_memory = !best.contains(&index));
+    }
+
     /// Returns the migrations of the processes that leave according to their `verdicts`, best first. The ID of a process is
     /// its index. Relieving memory comes first, and new programs come last.
     #[must_use]

@@ -117,6 +117,23 @@ fn memory_pressure_overrides_behaviour_but_not_a_pin() {
         verdict.code()
     };
     assert_eq!([Restraint::UnlistedSharers, Restraint::Pinned].map(code), ["leave_for_memory", "pinned"]);
+    assert_eq!(code(Restraint::PlacedByAdoption), "placed_by_adoption");
+}
+
+#[test]
+fn a_small_process_does_not_leave_for_memory_in_place_of_large_ones_that_fit_nowhere() {
+    let (tunables, node) =
+        (Tunables::default(), Surroundings { load: node(HOME, 4.0).plus_load(0.0, 899.0), ..surroundings() });
+    let resident =
+        |mem_mib| Resident { home: HOME, mem_mib, at_home: Some(AtHome::default()), ..Resident::default() };
+    let code_of_small = |free_count| {
+        let mut residents = vec![resident(900.0); tunables.target_queries_max + 1];
+        residents[0] = resident(1.0);
+        node.choose_for_memory(&mut residents, |index| index <= free_count, &tunables);
+        decide(Facts::Here(&residents[0], &node), &[], &tunables).code()
+    };
+    let limit = tunables.target_queries_max;
+    assert_eq!([limit - 1, limit].map(code_of_small), ["leave_for_memory", "idle"]);
 }
 
 #[test]
