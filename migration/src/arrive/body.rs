@@ -186,14 +186,8 @@ impl ProcessRestorer<'_> {
 
     fn spawn_thread(&mut self, tid: HomePid) -> Result<(), BuildError> {
         let scratch = self.reserved_region.scratch_address();
-        let flags = libc::CLONE_VM
-            | libc::CLONE_FS
-            | libc::CLONE_FILES
-            | libc::CLONE_SIGHAND
-            | libc::CLONE_THREAD
-            | libc::CLONE_SYSVSEM;
         let mut args = [0u64; 11];
-        args[0] = flags as u64;
+        args[0] = THREAD_FLAGS as u64;
         args[8] = scratch + CLONE_ARGS_BYTES;
         args[9] = 1;
         self.write_scratch_words(&args)?;
@@ -233,6 +227,14 @@ pub fn local_tids(outer_pid: LocalPid) -> Result<HashMap<HomePid, LocalPid>, Bui
     }
     Ok(tids)
 }
+
+/// The `clone` flags of a restored thread.
+pub const THREAD_FLAGS: i32 = libc::CLONE_VM
+    | libc::CLONE_FS
+    | libc::CLONE_FILES
+    | libc::CLONE_SIGHAND
+    | libc::CLONE_THREAD
+    | libc::CLONE_SYSVSEM;
 
 const BPF_SCRATCH_OFFSET: u64 = 64;
 const CLONE_ARGS_BYTES: u64 = 88;

@@ -6,22 +6,21 @@ use machine::sys::pagemap;
 
 use crate::arrive::huge_pages;
 use crate::process::batch::SyscallBatch;
-use crate::process::remote::Injector;
+use crate::process::remote::{Injector, READ_WRITE, mmap_args};
 use crate::process::tracee::TraceError;
 use crate::travel::image::{Advice, Backing, Layout, Vma};
 use crate::travel::pages::PageRun;
 
 /// Maps one VMA as private anonymous memory, whatever it is at home.
 pub fn map_anonymous(batch: &mut SyscallBatch, vma: &Vma) {
-    let mut flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
+    let mut flags = libc::MAP_FIXED_NOREPLACE;
     if vma.backing == Backing::Stack {
         flags |= libc::MAP_GROWSDOWN | libc::MAP_STACK;
     }
     if vma.advice.no_reserve {
         flags |= libc::MAP_NORESERVE;
     }
-    let protection = u64::from(vma.protection);
-    let args = [vma.start, vma.len(), protection, flags as u64, u64::MAX, 0];
+    let args = mmap_args(vma.start, vma.len(), vma.protection, flags);
     batch.push_required("mapping memory", libc::SYS_mmap, args);
     apply_madvise(batch, vma);
 }
@@ -30,11 +29,9 @@ pub fn map_anonymous(batch: &mut SyscallBatch, vma: &Vma) {
 /// it to its final address. The kernel refuses writable mappings larger than the machine's memory, so sparse memory and
 /// large address reservations get `MAP_NORESERVE`.
 pub(crate) fn temporary_mapping(vma: &Vma, Range { start, end }: Range<u64>) -> Vma {
-    let is_reservation =
-        vma.protection & libc::PROT_WRITE.unsigned_abs() == 0 && vma.len() >= NORESERVE_BYTES_MIN;
+    let is_reservation = !vma.is_writable() && vma.len() >= NORESERVE_BYTES_MIN;
     let advice = Advice { no_reserve: vma.advice.no_reserve || is_reservation, ..Advice::default() };
-    let protection = (libc::PROT_READ | libc::PROT_WRITE).unsigned_abs();
-    Vma { start, end, protection, advice, backing: vma.backing }
+    Vma { start, end, protection: READ_WRITE, advice, backing: vma.backing }
 }
 
 /// Restores the protection and advice of a mapping that `mremap` has moved from a temporary to its final address.

@@ -23,7 +23,7 @@ use crate::leave::freeze::FrozenThread;
 use crate::process::batch::SyscallBatch;
 use crate::process::call_site::SYSCALL_INT3_CODE;
 use crate::process::kill_guard::KillGuard;
-use crate::process::remote::Injector;
+use crate::process::remote::{Injector, READ_EXECUTE, READ_WRITE, mmap_args};
 use crate::process::reserved_region::{ReservedRegion, SCRATCH_BYTES};
 use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
 use crate::travel::image::{Backing, Layout, SpecialVma, Vma};
@@ -264,14 +264,12 @@ pub(crate) fn map_reserved_region(
     memory: &File,
     reserved_region: ReservedRegion,
 ) -> Result<SyscallBatch, BuildError> {
-    let fixed = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
-    let code = (libc::PROT_READ | libc::PROT_EXEC) as u64;
-    let data = (libc::PROT_READ | libc::PROT_WRITE) as u64;
-    let args = [reserved_region.code_address(), PAGE + SCRATCH_BYTES, code, fixed, u64::MAX, 0];
+    let fixed = libc::MAP_FIXED_NOREPLACE;
+    let args = mmap_args(reserved_region.code_address(), PAGE + SCRATCH_BYTES, READ_EXECUTE, fixed);
     remote.call_checked("mapping the reserved region", libc::SYS_mmap, args)?;
     memory.write_all_at(&SYSCALL_INT3_CODE, reserved_region.code_address())?;
     let mut batch = SyscallBatch::default();
-    let args = [reserved_region.scratch_address(), SCRATCH_BYTES, data];
+    let args = [reserved_region.scratch_address(), SCRATCH_BYTES, READ_WRITE.into()];
     batch.push_required("making the memory for call arguments writable", libc::SYS_mprotect, args);
     Ok(batch)
 }

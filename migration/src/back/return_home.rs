@@ -212,10 +212,8 @@ pub fn unmap_reserved_region(
 /// Finds a `syscall` instruction in the program's own code, for kernels without a vDSO.
 fn find_syscall_instruction(pid: LocalPid, reserved: &Range<u64>) -> io::Result<Option<u64>> {
     let memory = File::open(format!("/proc/{pid}/mem"))?;
-    let is_text = |map: &MapLine| {
-        let executable = map.protection & libc::PROT_EXEC.unsigned_abs() != 0;
-        executable && !map.is_vdso_related() && !reserved.contains(&map.start)
-    };
+    let is_text =
+        |map: &MapLine| map.is_executable() && !map.is_vdso_related() && !reserved.contains(&map.start);
     for map in procfs::maps(pid)?.into_iter().filter(is_text) {
         let mut page = [0; PAGE_BYTES];
         for start in (map.start..map.end).step_by(PAGE_BYTES) {

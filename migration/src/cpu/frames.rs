@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 
 use crate::numbers::read_u64;
 
-use super::registers::{self, AVX, SSE, convert_xsave_area};
+use super::registers::{self, AVX, SSE, XSTATE_BV_OFFSET, convert_xsave_area};
 use crate::travel::pages::PAGE;
 
 /// Converts the signal frames on the stack at `rsp` to this CPU's format. `local_area` is any XSAVE area of this CPU.
@@ -122,7 +122,6 @@ const FP_XSTATE_MAGIC1: u32 = 0x4650_5853;
 /// The kernel's marker that follows an XSAVE area in a signal frame.
 const FP_XSTATE_MAGIC2: u32 = 0x4650_5845;
 const SW_BYTES_OFFSET: usize = 464;
-const XSTATE_BV_OFFSET: usize = 512;
 const AVX_XSAVE_BYTES: usize = 832;
 
 /// Alignment of an XSAVE area.

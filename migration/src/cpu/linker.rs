@@ -66,7 +66,7 @@ fn find_xsave_size_address(memory: &File, maps: &[MapLine]) -> io::Result<Option
 
 /// Returns whether a mapping holds the code of a dynamic linker.
 pub(crate) fn is_linker_code(map: &MapLine) -> bool {
-    map.protection & libc::PROT_EXEC.unsigned_abs() != 0
+    map.is_executable()
         && map.name.rsplit('/').next().is_some_and(|name| name.starts_with(LINKER_FILE_PREFIX))
 }
 

@@ -198,7 +198,7 @@ const INITIAL_PKRU: [u8; 4] = 0x5555_5554_u32.to_le_bytes();
 const XCR0_OFFSET: usize = 464;
 
 /// Offset of the mask of components that are not in their initial state (XSTATE_BV).
-const XSTATE_BV_OFFSET: usize = 512;
+pub(super) const XSTATE_BV_OFFSET: usize = 512;
 
 #[cfg(test)]
 mod tests {

@@ -144,10 +144,7 @@ pub fn capture(
         return Err(CaptureError::CpuTimerRunning);
     }
     let mut code = image.layout.vmas.iter().filter(|vma| vma.is_executable() && !vma.is_file_backed());
-    if at_home
-        && image.mdwe_flags != 0
-        && code.any(|vma| vma.protection & libc::PROT_WRITE.unsigned_abs() != 0)
-    {
+    if at_home && image.mdwe_flags != 0 && code.any(|vma| vma.is_writable()) {
         return Err(CaptureError::WritableCodeWithMdwe);
     }
     for (index, thread) in frozen.threads.iter().enumerate() {

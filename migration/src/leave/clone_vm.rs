@@ -7,10 +7,9 @@ use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::kcmp;
 
-use super::freeze::{FrozenProcess, FrozenThread};
+use super::freeze::FrozenProcess;
 use super::sharers::all_pids;
 use crate::process::call_site::RecoveryArea;
-use crate::process::remote::Injector;
 use crate::process::tracee::{TraceError, Waiter};
 
 /// Returns whether a frozen process has neither other threads nor CLONE_VM siblings, without visiting other processes.
@@ -23,10 +22,10 @@ pub fn is_alone_in_memory(
     area: &RecoveryArea,
     waiter: &Waiter,
 ) -> Result<bool, TraceError> {
-    let FrozenThread { task, signal } = frozen.threads.pop().ok_or(TraceError::Died(frozen.pid))?;
-    let mut remote = Injector::with_recovery(waiter, task, area)?;
-    let result = remote.call(libc::SYS_unshare, [libc::CLONE_VM as u64])?;
-    frozen.threads.push(FrozenThread { task: remote.restore()?, signal });
+    let last = frozen.threads.len().saturating_sub(1);
+    let result = frozen.inject_in_thread(last, area, waiter, |remote| {
+        remote.call(libc::SYS_unshare, [libc::CLONE_VM as u64])
+    })?;
     Ok(result.is_ok())
 }
 

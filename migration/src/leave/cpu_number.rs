@@ -15,7 +15,6 @@ use machine::pid::LocalPid;
 use machine::procfs;
 use machine::user_files::Credentials;
 use memchr::memmem;
-use rustix::process::Pid;
 use rustix::thread::sched_getaffinity;
 
 use crate::numbers::read_u64;
@@ -51,10 +50,8 @@ pub fn obstacle(pid: LocalPid, is_guest_larger: bool) -> Option<String> {
 }
 
 fn has_bound_thread(pid: LocalPid) -> bool {
-    let is_bound = |tid: LocalPid| {
-        let tid = i32::try_from(tid.get()).ok().and_then(Pid::from_raw);
-        tid.is_some_and(|tid| sched_getaffinity(Some(tid)).is_ok_and(|cpus| cpus.count() == 1))
-    };
+    let is_bound =
+        |tid: LocalPid| sched_getaffinity(Some(tid.to_rustix())).is_ok_and(|cpus| cpus.count() == 1);
     procfs::threads(pid).unwrap_or_default().into_iter().any(is_bound) && cpu_number_limit() > 1
 }
 

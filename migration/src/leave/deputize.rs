@@ -19,7 +19,7 @@ use crate::leave::unused::DeferredUnmaps;
 use crate::process::batch::SyscallBatch;
 use crate::process::call_site::RecoveryArea;
 use crate::process::memory::open_memory;
-use crate::process::remote::Injector;
+use crate::process::remote::{Injector, READ_EXECUTE, READ_WRITE, mmap_args};
 use crate::process::reserved_region::{ReservedRegion, SLOT_BYTES};
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::travel::image::{NO_ALTERNATE_STACK, ProcessImage, SignalAction, ThreadImage};
@@ -134,17 +134,15 @@ pub fn map_thread_page(
     slot: u32,
 ) -> Result<Option<u64>, TraceError> {
     let Some(page) = region.thread_page(slot) else { return Ok(None) };
-    let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
-    let protection = (libc::PROT_READ | libc::PROT_EXEC) as u64;
-    let mapped = remote.call(libc::SYS_mmap, [page, PAGE, protection, flags, u64::MAX, 0])?;
+    let mapped =
+        remote.call(libc::SYS_mmap, mmap_args(page, PAGE, READ_EXECUTE, libc::MAP_FIXED_NOREPLACE))?;
     // A page left by an earlier thread with this slot can be reused.
     Ok(matches!(mapped, Ok(_) | Err(Errno(libc::EEXIST))).then_some(page))
 }
 
 fn add_slot_mapping(batch: &mut SyscallBatch, region: ReservedRegion, index: u32) {
-    let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE | libc::MAP_NORESERVE;
-    let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
-    let args = [region.slot(index).get(), SLOT_BYTES, protection, flags as u64, u64::MAX, 0];
+    let flags = libc::MAP_FIXED_NOREPLACE | libc::MAP_NORESERVE;
+    let args = mmap_args(region.slot(index).get(), SLOT_BYTES, READ_WRITE, flags);
     // A slot left by an earlier thread with this index can be reused.
     batch.push_tolerating(libc::EEXIST, "mapping a call buffer", libc::SYS_mmap, args);
 }

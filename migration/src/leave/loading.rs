@@ -20,6 +20,7 @@ use memchr::memmem;
 
 use crate::cpu::linker;
 use crate::process::breakpoints::Breakpoints;
+use crate::process::call_site::SYSCALL_OPCODE;
 use crate::process::memory::open_memory;
 use crate::process::tracee::{Running, Stopped, TraceError};
 
@@ -164,7 +165,7 @@ fn find_set_fs_calls(code: &[u8]) -> Vec<u64> {
     let is_call = |at: &usize| {
         let end = code.len().min(at + CALL_BYTES_MAX);
         memmem::find(&code[at.saturating_sub(CALL_BYTES_MAX)..end], &ARCH_PRCTL_NUMBER).is_some()
-            && memmem::find(&code[*at..end], &SYSCALL).is_some()
+            && memmem::find(&code[*at..end], &SYSCALL_OPCODE).is_some()
     };
     memmem::find_iter(code, &SET_FS_ARGUMENT).filter(is_call).map(|at| at as u64).collect()
 }
@@ -181,7 +182,6 @@ const TERMINAL_STOP_SIGNALS: u64 = bit(libc::SIGTSTP) | bit(libc::SIGTTIN) | bit
 const SET_FS_ARGUMENT: [u8; 5] = [0xbf, 0x02, 0x10, 0, 0];
 /// `mov $SYS_arch_prctl, %eax`.
 const ARCH_PRCTL_NUMBER: [u8; 5] = [0xb8, 0x9e, 0, 0, 0];
-const SYSCALL: [u8; 2] = [0x0f, 0x05];
 /// Greatest distance between the instructions of one call.
 const CALL_BYTES_MAX: usize = 64;
 
@@ -192,7 +192,8 @@ mod tests {
     #[test]
     fn the_constant_alone_is_no_call() {
         let code =
-            [&SET_FS_ARGUMENT[..], &[0x90; 100], &ARCH_PRCTL_NUMBER, &SET_FS_ARGUMENT, &SYSCALL].concat();
+            [&SET_FS_ARGUMENT[..], &[0x90; 100], &ARCH_PRCTL_NUMBER, &SET_FS_ARGUMENT, &SYSCALL_OPCODE]
+                .concat();
         assert_eq!(find_set_fs_calls(&code), [110]);
     }
 }

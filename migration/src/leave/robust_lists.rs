@@ -22,7 +22,7 @@ use crate::arrive::restorer::ProcessRestorer;
 use crate::arrive::stub::BuildError;
 use crate::leave::deputize::map_thread_page;
 use crate::process::memory::{open_memory, read_words, write_words};
-use crate::process::remote::Injector;
+use crate::process::remote::{Injector, READ_WRITE, mmap_args};
 use crate::process::reserved_region::ReservedRegion;
 use crate::process::tracee::TraceError;
 use crate::travel::image::{Backing, Layout, ProcessImage, check_range};
@@ -149,14 +149,12 @@ pub fn register(remote: &mut Injector<'_>, address: u64) -> Result<(), TraceErro
 /// # Errors
 /// Fails if the thread dies.
 pub fn map_head_page(remote: &mut Injector<'_>, page: u64) -> Result<bool, TraceError> {
-    let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
-    let protection = (libc::PROT_READ | libc::PROT_WRITE).unsigned_abs();
-    Ok(match remote.call(libc::SYS_mmap, [page, PAGE, protection.into(), flags, u64::MAX, 0])? {
+    Ok(match remote.call(libc::SYS_mmap, mmap_args(page, PAGE, READ_WRITE, libc::MAP_FIXED_NOREPLACE))? {
         Ok(_) => true,
         Err(Errno(libc::EEXIST)) if !(STAGING_AREA_START..STAGING_AREA_END).contains(&page) => {
             let maps = procfs::maps(remote.tid()).unwrap_or_default();
             let map = maps.iter().find(|map| (map.start..map.end).contains(&page));
-            map.is_some_and(|map| map.inode == 0 && !map.shared && map.protection & protection == protection)
+            map.is_some_and(|map| map.inode == 0 && !map.shared && map.protection & READ_WRITE == READ_WRITE)
         }
         Err(_) => false,
     })

@@ -86,8 +86,7 @@ impl RecoveryArea {
         let mut fresh = None;
         let (mut earlier_areas, mut armed) = (Vec::new(), Vec::new());
         for map in procfs::maps(pid)? {
-            let executable = map.protection & libc::PROT_EXEC.unsigned_abs() != 0;
-            if !executable || map.shared || (map.inode == 0 && map.name != vdso::NAME) {
+            if !map.is_executable() || map.shared || (map.inode == 0 && map.name != vdso::NAME) {
                 continue;
             }
             let memory = open_memory(pid)?;

@@ -18,7 +18,7 @@ use syscalls::transfers::{MAX_RW_COUNT, Payload, Transfer};
 
 use crate::addresses::CONTINUATION_ADDRESS;
 use crate::process::memory::{open_memory, read_words};
-use crate::process::remote::Injector;
+use crate::process::remote::{Injector, READ_EXECUTE, mmap_args};
 use crate::process::short_count::{Buffers, IOVEC_BYTES};
 use crate::travel::image::TransferProgress;
 use crate::travel::pages::PAGE;
@@ -34,18 +34,17 @@ pub(crate) struct ContinuationCode {
 impl ContinuationCode {
     /// Finds the code that an earlier migration has left in a process, or maps it.
     pub(crate) fn install(pid: LocalPid, remote: &mut Injector<'_>) -> io::Result<ContinuationCode> {
-        let (memory, protection) = (open_memory(pid)?, (libc::PROT_READ | libc::PROT_EXEC).unsigned_abs());
+        let memory = open_memory(pid)?;
         let existing = procfs::maps(pid)?.into_iter().find(|map| {
             let mut code = [0; CODE.len()];
-            (map.inode, map.protection) == (0, protection)
+            (map.inode, map.protection) == (0, READ_EXECUTE)
                 && memory.read_exact_at(&mut code, map.start).is_ok()
                 && code == CODE
         });
         if let Some(map) = existing {
             return Ok(ContinuationCode { pid, memory, address: map.start });
         }
-        let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64;
-        let args = [CONTINUATION_ADDRESS, PAGE, protection.into(), flags, u64::MAX, 0];
+        let args = mmap_args(CONTINUATION_ADDRESS, PAGE, READ_EXECUTE, 0);
         let address =
             remote.call_checked("mapping a page", libc::SYS_mmap, args).map_err(io::Error::other)?;
         memory.write_all_at(&CODE, address)?;

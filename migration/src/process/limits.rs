@@ -2,7 +2,7 @@
 
 use std::io;
 
-use rustix::process::{Pid, Resource, Rlimit, prlimit};
+use rustix::process::{Resource, Rlimit, prlimit};
 use serde::{Deserialize, Serialize};
 
 use machine::pid::LocalPid;
@@ -50,9 +50,9 @@ impl Limits {
     /// Fails if the process has exited.
     pub fn apply(&self, pid: LocalPid) -> io::Result<()> {
         let existing = Limits::read_from_proc(pid)?;
-        let pid = i32::try_from(pid.get()).ok().and_then(Pid::from_raw);
         for ((resource, (wanted, _)), (_, hard)) in MEM_RLIMITS.into_iter().zip(self.0).zip(existing.0) {
-            let set = |current, maximum| prlimit(pid, resource, Rlimit { current, maximum });
+            let set =
+                |current, maximum| prlimit(Some(pid.to_rustix()), resource, Rlimit { current, maximum });
             let is_within = hard.is_none_or(|hard| wanted.is_some_and(|wanted| wanted <= hard));
             if is_within {
                 set(wanted, hard)?;

@@ -210,19 +210,9 @@ impl<'w> Injector<'w> {
 
     fn prepare_call(&mut self, nr: i64, args: [u64; 6]) -> Result<(Stopped, [SyscallEntry; 1]), TraceError> {
         let Some(task) = self.task.take() else { return Err(TraceError::Died(UNKNOWN_TID)) };
-        let ([rdi, rsi, rdx, r10, r8, r9], rip, rax) = (args, self.call_site_address(), nr.cast_unsigned());
-        task.set_registers(&Registers {
-            rax,
-            rdi,
-            rsi,
-            rdx,
-            r10,
-            r8,
-            r9,
-            rip,
-            orig_rax: NO_CALL,
-            ..self.registers
-        })?;
+        let (rip, rax) = (self.call_site_address(), nr.cast_unsigned());
+        let registers = Registers { rax, rip, orig_rax: NO_CALL, ..self.registers };
+        task.set_registers(&registers.with_arguments(args))?;
         Ok((task, [SyscallEntry { is_x86_64: true, nr: rax, args }]))
     }
 
@@ -442,6 +432,15 @@ pub(crate) fn mremap_args(from: u64, size: u64, to: u64) -> [u64; 6] {
     let flags = (libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED) as u64;
     [from, size, size, flags, to, 0]
 }
+
+/// Returns the `mmap` arguments for private anonymous memory, with further `flags`.
+pub(crate) fn mmap_args(address: u64, bytes: u64, protection: u32, flags: i32) -> [u64; 6] {
+    let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | flags;
+    [address, bytes, protection.into(), flags as u64, u64::MAX, 0]
+}
+
+pub(crate) const READ_WRITE: u32 = (libc::PROT_READ | libc::PROT_WRITE).unsigned_abs();
+pub(crate) const READ_EXECUTE: u32 = (libc::PROT_READ | libc::PROT_EXEC).unsigned_abs();
 
 #[cfg(test)]
 mod tests {

@@ -10,7 +10,7 @@ use machine::procfs::MapLine;
 use machine::sys::Errno;
 
 use crate::addresses::SCRATCH_PAGE_ADDRESS as ADDRESS;
-use crate::process::remote::Injector;
+use crate::process::remote::{Injector, READ_WRITE, mmap_args};
 use crate::process::tracee::TraceError;
 use crate::travel::pages::{PAGE, PAGE_BYTES};
 
@@ -20,17 +20,13 @@ use crate::travel::pages::{PAGE, PAGE_BYTES};
 /// # Errors
 /// Fails if the thread dies or the kernel is out of memory.
 pub fn map(remote: &mut Injector<'_>, memory: &File) -> Result<u64, TraceError> {
-    let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
-    let anonymous = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-    let fixed = (anonymous | libc::MAP_FIXED_NOREPLACE) as u64;
-    match remote.call(libc::SYS_mmap, [ADDRESS, PAGE, protection, fixed, u64::MAX, 0])? {
+    match remote.call(libc::SYS_mmap, mmap_args(ADDRESS, PAGE, READ_WRITE, libc::MAP_FIXED_NOREPLACE))? {
         Ok(addr) => write_marker(memory, addr, remote),
         // Mark it again: the last warden may have been killed before marking it, and once written to, an unmarked page
         // is no longer recognised.
         Err(Errno(libc::EEXIST)) if is_scratch_page(memory) => write_marker(memory, ADDRESS, remote),
         Err(_) => {
-            let args = [0, PAGE, protection, anonymous as u64, u64::MAX, 0];
-            remote.call_checked("mapping scratch memory", libc::SYS_mmap, args)
+            remote.call_checked("mapping scratch memory", libc::SYS_mmap, mmap_args(0, PAGE, READ_WRITE, 0))
         }
     }
 }

@@ -39,9 +39,7 @@ pub struct NeededAtGuest(&'static str);
 /// # Errors
 /// Fails if such a mapping is executable.
 pub fn check_layout(layout: &Layout) -> Result<(), NeededAtGuest> {
-    let is_code = |vma: &Vma| {
-        vma.backing == Backing::HomeShared && vma.protection & libc::PROT_EXEC.unsigned_abs() != 0
-    };
+    let is_code = |vma: &Vma| vma.backing == Backing::HomeShared && vma.is_executable();
     if layout.vmas.iter().any(is_code) { Err(NeededAtGuest("some of its code")) } else { Ok(()) }
 }
 

@@ -155,6 +155,10 @@ impl Vma {
         self.protection & libc::PROT_EXEC.unsigned_abs() != 0
     }
 
+    pub(crate) fn is_writable(&self) -> bool {
+        self.protection & libc::PROT_WRITE.unsigned_abs() != 0
+    }
+
     /// Returns the size in bytes.
     #[must_use]
     pub fn len(&self) -> u64 {

@@ -193,7 +193,7 @@ pub fn is_jvm_perf_data(name: &str) -> bool {
 /// Returns the shared mappings of a process at home that are not writable. A process that is gone has none.
 #[must_use]
 pub fn read_only_ranges(pid: LocalPid) -> Vec<Range<u64>> {
-    let is_read_only = |map: &MapLine| map.shared && map.protection & libc::PROT_WRITE.unsigned_abs() == 0;
+    let is_read_only = |map: &MapLine| map.shared && !map.is_writable();
     let maps = procfs::maps(pid).unwrap_or_default();
     maps.into_iter().filter(is_read_only).map(|map| map.start..map.end).collect()
 }

@@ -44,7 +44,7 @@ pub fn is_read_only_file(pid: LocalPid, map: &MapLine) -> bool {
 /// does not for a memfd, whose first descriptor the kernel does not count.
 #[must_use]
 pub fn may_be_read_only_file(map: &MapLine) -> bool {
-    map.name.starts_with(POSIX_SHM_PREFIX) && map.protection & libc::PROT_WRITE.unsigned_abs() == 0
+    map.name.starts_with(POSIX_SHM_PREFIX) && !map.is_writable()
 }
 
 /// Returns the mappings of a process at home, and the thread through which they can be inspected. A main thread that

@@ -12,7 +12,7 @@ use crate::addresses::VDSO_TEMP_ADDRESS;
 use crate::arrive::restorer::ProcessRestorer;
 use crate::arrive::stub::BuildError;
 use crate::process::batch::SyscallBatch;
-use crate::process::remote::{Injector, mremap_args};
+use crate::process::remote::{Injector, READ_EXECUTE, mmap_args, mremap_args};
 use crate::travel::image::{Layout, SpecialVma};
 use crate::travel::layout;
 
@@ -52,9 +52,8 @@ pub(crate) fn place_kernel_mappings(
     let home_image = home_image
         .ok_or_else(|| BuildError::KernelMismatch(unmatched.map_or(NAME, |vma| &vma.name).to_owned()))?;
     for vma in special {
-        let readable = if vma.name == NAME { libc::PROT_READ | libc::PROT_EXEC } else { libc::PROT_READ };
-        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
-        let args = [vma.start, size(vma), readable as u64, flags as u64, u64::MAX, 0];
+        let protection = if vma.name == NAME { READ_EXECUTE } else { libc::PROT_READ.unsigned_abs() };
+        let args = mmap_args(vma.start, size(vma), protection, libc::MAP_FIXED_NOREPLACE);
         batch.push_required("mapping home's vdso", libc::SYS_mmap, args);
     }
     std::mem::take(batch).run(remote)?;

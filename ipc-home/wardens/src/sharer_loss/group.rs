@@ -156,7 +156,7 @@ impl SharedMappings {
             let Some(metadata) = file.and_then(|file| file.metadata().ok()) else { continue };
             let object = MemoryObject { id, created: metadata.created().ok() };
             mappings.mapped.insert(object);
-            if map.protection & libc::PROT_WRITE.unsigned_abs() != 0 {
+            if map.is_writable() {
                 mappings.writable.insert(object);
             }
         }

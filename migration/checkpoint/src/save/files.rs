@@ -128,7 +128,7 @@ impl<'a> FileTable<'a> {
             if writes == Writes::Never { Access::READ_OK } else { Access::READ_OK | Access::WRITE_OK };
         let index = self.add(link, access, writes)?;
         let entry = &mut self.entries[index];
-        entry.is_mapped_writable |= map.shared && map.protection & libc::PROT_WRITE.unsigned_abs() != 0;
+        entry.is_mapped_writable |= map.shared && map.is_writable();
         entry.shared = entry.shared.or(map.shared.then_some((map.device, map.inode)));
         Ok(index)
     }

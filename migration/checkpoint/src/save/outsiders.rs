@@ -105,9 +105,8 @@ fn own_uid() -> u32 {
 }
 
 fn shared_mappings(pids: &[u32]) -> SharedMappings {
-    let is_writable = |map: &procfs::MapLine| map.protection & libc::PROT_WRITE.unsigned_abs() != 0;
     let shared = |pid: &u32| procfs::maps(*pid).into_iter().flatten().filter(|map| map.shared);
     pids.iter()
-        .flat_map(|pid| shared(pid).map(|map| (((map.device, map.inode), is_writable(&map)), *pid)))
+        .flat_map(|pid| shared(pid).map(|map| (((map.device, map.inode), map.is_writable()), *pid)))
         .collect()
 }

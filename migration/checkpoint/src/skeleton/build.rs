@@ -9,7 +9,7 @@ use machine::procfs;
 use machine::sys::ptrace::{NO_CALL, Registers};
 use machine::sys::{Errno, confine, spawn};
 use migration::arrive::blank::take_over_stub;
-use migration::arrive::body::local_tids;
+use migration::arrive::body::{THREAD_FLAGS, local_tids};
 use migration::arrive::stub::BuildError;
 use migration::process::batch::SyscallBatch;
 use migration::process::memory::{open_memory, write_words};
@@ -230,10 +230,3 @@ const IDLE_CODE: [u8; 9] = [0x0f, 0x05, 0xb8, 34, 0, 0, 0, 0xeb, 0xf7];
 const IDLE_CODE_OFFSET: u64 = 128;
 
 const CLONE_ARGS_BYTES: u64 = 80;
-
-const THREAD_FLAGS: i32 = libc::CLONE_VM
-    | libc::CLONE_FS
-    | libc::CLONE_FILES
-    | libc::CLONE_SIGHAND
-    | libc::CLONE_THREAD
-    | libc::CLONE_SYSVSEM;

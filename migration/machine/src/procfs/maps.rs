@@ -42,6 +42,18 @@ impl MapLine {
         matches!(self.name.as_str(), "[vdso]" | "[vvar]" | "[vvar_vclock]" | "[vsyscall]")
     }
 
+    /// Returns whether the mapping has `PROT_WRITE`.
+    #[must_use]
+    pub fn is_writable(&self) -> bool {
+        self.protection & PROT_WRITE.unsigned_abs() != 0
+    }
+
+    /// Returns whether the mapping has `PROT_EXEC`.
+    #[must_use]
+    pub fn is_executable(&self) -> bool {
+        self.protection & PROT_EXEC.unsigned_abs() != 0
+    }
+
     /// Returns the ID of the System V segment, if this mapping is one.
     #[must_use]
     pub fn sysv_segment_id(&self) -> Option<u64> {
@@ -108,7 +120,7 @@ pub(crate) fn parse_smaps(text: &str) -> io::Result<Vec<(MapLine, Vec<String>)>>
 /// # Errors
 /// Fails if `/proc/PID/smaps` cannot be read.
 pub fn may_write_file_via(pid: impl KernelPid, map: &MapLine) -> io::Result<bool> {
-    if !map.shared || map.protection & PROT_WRITE.unsigned_abs() != 0 {
+    if !map.shared || map.is_writable() {
         return Ok(map.shared);
     }
     Ok(is_listed_as_writable(&read_text(format!("/proc/{pid}/smaps"))?, map))
