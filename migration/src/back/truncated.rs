@@ -13,7 +13,7 @@ use rangemap::RangeSet;
 
 use crate::pinned::PinnedFile;
 use crate::travel::layout;
-use crate::travel::pages::{self, PAGE, PAGE_BYTES, PageRun};
+use crate::travel::pages::{self, PAGE, PageRun};
 
 /// Writes a batch of pages into a deputy, except for those that lie beyond the end of their file or in a
 /// read-only shared mapping.
@@ -35,8 +35,7 @@ pub fn write_pages_within_files(
     if removed.is_empty() || data.len() != runs.iter().map(PageRun::bytes).sum::<usize>() {
         return Err(error);
     }
-    let starts = runs.iter().flat_map(|run| (run.start..run.end()).step_by(PAGE_BYTES));
-    let mut remaining = starts.zip(data.chunks(PAGE_BYTES)).filter(|(start, _)| !removed.contains(start));
+    let mut remaining = pages::with_content(runs, data).filter(|(start, _)| !removed.contains(start));
     remaining.try_for_each(|(start, page)| pages::write(memory, None, &[PageRun { start, pages: 1 }], page))
 }
 

@@ -11,7 +11,7 @@ use machine::sys::pagemap::{self, Query};
 use machine::sys::{Errno, procvm, uffd};
 use serde::{Deserialize, Serialize};
 
-use crate::travel::image::{self, InvalidMemoryRange};
+use crate::travel::image::{self, InvalidMemoryRange, Vma};
 
 /// Page size, for address arithmetic.
 pub const PAGE: u64 = 4096;
@@ -118,7 +118,14 @@ pub fn read_through_proc(memory: &File, runs: &[PageRun]) -> io::Result<Vec<u8>>
     read_runs_with(runs, |start, part| memory.read_exact_at(part, start))
 }
 
-fn read_runs_with(runs: &[PageRun], read: impl Fn(u64, &mut [u8]) -> io::Result<()>) -> io::Result<Vec<u8>> {
+/// Returns the concatenated content of `runs`. `read` fills a buffer from an address.
+///
+/// # Errors
+/// Returns the first error of `read`.
+pub fn read_runs_with(
+    runs: &[PageRun],
+    read: impl Fn(u64, &mut [u8]) -> io::Result<()>,
+) -> io::Result<Vec<u8>> {
     let mut data = vec![0; runs.iter().map(PageRun::bytes).sum()];
     let mut at = 0;
     for run in runs {
@@ -173,6 +180,26 @@ pub fn append_range(runs: &mut Vec<PageRun>, mut start: u64, end: u64) {
         }
         start += u64::from(pages) * PAGE;
     }
+}
+
+/// Pairs the address of each page in `runs` with its part of `data`.
+pub fn with_content<'a>(runs: &[PageRun], data: &'a [u8]) -> impl Iterator<Item = (u64, &'a [u8])> {
+    runs.iter().flat_map(|run| (run.start..run.end()).step_by(PAGE_BYTES)).zip(data.chunks(PAGE_BYTES))
+}
+
+/// Returns the guard pages of a mapping, which are none on a kernel that does not report them.
+///
+/// # Errors
+/// See [`pagemap::scan`].
+pub fn guards_in(pagemap: &File, vma: &Vma) -> Result<Vec<PageRun>, Errno> {
+    let mut guards = Vec::new();
+    if pagemap::guard_category() != 0 {
+        let query = Query { any_of: pagemap::guard_category(), ..Query::default() };
+        for region in pagemap::scan(pagemap, vma.start, vma.end, query)? {
+            append_range(&mut guards, region.start, region.end);
+        }
+    }
+    Ok(guards)
 }
 
 #[cfg(test)]

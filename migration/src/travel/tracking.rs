@@ -24,7 +24,7 @@ use rangemap::RangeSet;
 use crate::arrive::relayout::{LayoutStep, plan_layout_steps};
 use crate::travel::holes::find_holes;
 use crate::travel::image::{Backing, Layout, Vma};
-use crate::travel::pages::{DirtyCriterion, PAGE, PageRun, append_range, populated_except};
+use crate::travel::pages::{DirtyCriterion, PAGE, PageRun, append_range, guards_in, populated_except};
 use crate::travel::uffd_events::UffdEvents;
 use registration::is_uffd_registered;
 use syscalls::abi::USER_SPACE_END;
@@ -128,7 +128,10 @@ impl DirtyTracker {
         }
         let mut changes = PageChanges::default();
         if phase == ScanPhase::Frozen {
-            changes.guards = self.guard_pages_in_files(layout)?;
+            // The guard pages in anonymous memory are found by the content scan.
+            for vma in layout.vmas.iter().filter(|vma| vma.is_file_backed()) {
+                changes.guards.extend(guards_in(&self.pagemap, vma)?);
+            }
         }
         for vma in layout.vmas.iter().filter(|vma| !vma.is_shared()) {
             if phase == ScanPhase::Running && vma.backing != Backing::Anonymous {
@@ -303,9 +306,7 @@ impl DirtyTracker {
                 content.extend(dirty.iter().map(|region| region.start..region.end));
                 let history = self.write_history.lock();
                 for region in scan(in_memory)? {
-                    for part in history.written.overlapping(region.start..region.end) {
-                        content.insert(part.start.max(region.start)..part.end.min(region.end));
-                    }
+                    content.extend(overlaps_with(&history.written, &(region.start..region.end)));
                 }
             }
             (Backing::HomeFile, DirtyCriterion::CopyOnWrite) => {
@@ -333,21 +334,6 @@ impl DirtyTracker {
             content.remove(*page..page + PAGE);
         }
         Ok((content, guards))
-    }
-
-    /// Returns the guard pages in file and shared memory mappings. Those in anonymous memory are found by the content
-    /// scan.
-    fn guard_pages_in_files(&self, layout: &Layout) -> Result<Vec<PageRun>, Errno> {
-        let mut guards = Vec::new();
-        if guard_category() == 0 {
-            return Ok(guards);
-        }
-        for vma in layout.vmas.iter().filter(|vma| vma.is_file_backed()) {
-            let query = Query { any_of: guard_category(), ..Query::default() };
-            let regions = pagemap::scan(&self.pagemap, vma.start, vma.end, query)?;
-            append_runs(&mut guards, regions.iter().map(|region| region.start..region.end));
-        }
-        Ok(guards)
     }
 
     fn written_pages_query(&self, vma: &Vma) -> Query<'static> {

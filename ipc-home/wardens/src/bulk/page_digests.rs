@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use machine::pid::HomePid;
 use migration::travel::digest;
-use migration::travel::pages::{PAGE, PAGE_BYTES, PageRun, append_range};
+use migration::travel::pages::{PAGE, PAGE_BYTES, PageRun, append_range, with_content};
 
 use crate::memory::LayoutPlan;
 
@@ -21,31 +21,45 @@ pub(super) struct PageDigests {
 #[derive(Default)]
 struct DigestTable {
     transfer: Option<u64>,
-    /// The digests by process and block of pages. A page that is not in the point has 0.
-    blocks: BTreeMap<(HomePid, u64), Box<[u64; BLOCK_PAGES]>>,
+    pages: DigestMap<HomePid>,
 }
 
 impl DigestTable {
-    fn get(&self, pid: HomePid, address: u64) -> u64 {
-        let (block, index) = position(address);
-        self.blocks.get(&(pid, block)).map_or(0, |digests| digests[index])
-    }
-
     /// Records a page if there is room, and returns its digest.
     fn insert(&mut self, pid: HomePid, address: u64, page: &[u8]) -> u64 {
-        let ((block, index), digest) = (position(address), digest::of_page_at(pid, address, page));
-        if self.blocks.len() < BLOCKS_MAX || self.blocks.contains_key(&(pid, block)) {
-            self.blocks.entry((pid, block)).or_insert_with(|| Box::new([0; BLOCK_PAGES]))[index] = digest;
+        let (digest, blocks) = (digest::of_page_at(pid, address, page), &self.pages.blocks);
+        if blocks.len() < BLOCKS_MAX || blocks.contains_key(&(pid, address / BLOCK_BYTES)) {
+            self.pages.set(pid, address, digest);
         }
         digest
     }
+}
 
-    fn remove(&mut self, pid: HomePid, addresses: &Range<u64>) {
-        let blocks = (pid, position(addresses.start).0)..=(pid, position(addresses.end).0);
+/// The digests of pages by their owner and address. A page that is not recorded has 0.
+#[derive(Default)]
+pub(super) struct DigestMap<Owner> {
+    blocks: BTreeMap<(Owner, u64), Box<[u64; BLOCK_PAGES]>>,
+}
+
+impl<Owner: Copy + Ord> DigestMap<Owner> {
+    pub(super) fn get(&self, owner: Owner, address: u64) -> u64 {
+        let (block, index) = position(address);
+        self.blocks.get(&(owner, block)).map_or(0, |digests| digests[index])
+    }
+
+    pub(super) fn set(&mut self, owner: Owner, address: u64, digest: u64) {
+        let (block, index) = position(address);
+        self.blocks.entry((owner, block)).or_insert_with(|| Box::new([0; BLOCK_PAGES]))[index] = digest;
+    }
+
+    /// Clears the digests in `range`, and calls `on_cleared` for each page that had one.
+    pub(super) fn clear(&mut self, owner: Owner, range: Range<u64>, mut on_cleared: impl FnMut(u64)) {
+        let blocks = (owner, range.start / BLOCK_BYTES)..(owner, range.end.div_ceil(BLOCK_BYTES));
         for ((_, block), digests) in self.blocks.range_mut(blocks) {
             for (digest, page) in digests.iter_mut().zip(block * BLOCK_PAGES as u64..) {
-                if addresses.contains(&(page * PAGE)) {
+                if *digest != 0 && range.contains(&(page * PAGE)) {
                     *digest = 0;
+                    on_cleared(page * PAGE);
                 }
             }
         }
@@ -54,7 +68,7 @@ impl DigestTable {
 
 /// Returns the block of a page, and its index there.
 fn position(address: u64) -> (u64, usize) {
-    (address / PAGE / BLOCK_PAGES as u64, (address / PAGE % BLOCK_PAGES as u64) as usize)
+    (address / BLOCK_BYTES, (address / PAGE % BLOCK_PAGES as u64) as usize)
 }
 
 /// The pages of a batch that home already has.
@@ -77,8 +91,7 @@ impl PageDigests {
     /// Records a batch from home, if it belongs to the point that has begun.
     pub(super) fn on_pages_received(&mut self, transfer: u64, pid: HomePid, runs: &[PageRun], data: &[u8]) {
         if self.latest.transfer == Some(transfer) {
-            let addresses = runs.iter().flat_map(|run| (run.start..run.end()).step_by(PAGE_BYTES));
-            for (address, page) in addresses.zip(data.chunks(PAGE_BYTES)) {
+            for (address, page) in with_content(runs, data) {
                 self.latest.insert(pid, address, page);
             }
         }
@@ -87,7 +100,7 @@ impl PageDigests {
     /// Forgets the pages that home drops from that point when it sends this layout.
     pub(super) fn on_layout_received(&mut self, transfer: u64, pid: HomePid, plan: &LayoutPlan) {
         if self.latest.transfer == Some(transfer) {
-            plan.emptied_ranges().iter().for_each(|range| self.latest.remove(pid, range));
+            plan.emptied_ranges().into_iter().for_each(|range| self.latest.pages.clear(pid, range, |_| ()));
         }
     }
 
@@ -103,7 +116,7 @@ impl PageDigests {
             std::mem::take(runs).into_iter().flat_map(|run| (run.start..run.end()).step_by(PAGE_BYTES));
         for (address, at) in addresses.zip((0..data.len()).step_by(PAGE_BYTES)) {
             let digest = self.latest.insert(pid, address, &data[at..at + PAGE_BYTES]);
-            if digest != 0 && self.accepted.get(pid, address) == digest {
+            if digest != 0 && self.accepted.pages.get(pid, address) == digest {
                 append_range(&mut unchanged.runs, address, address + PAGE);
                 unchanged.digest = unchanged.digest.wrapping_add(digest);
             } else {
@@ -120,6 +133,7 @@ impl PageDigests {
 }
 
 const BLOCK_PAGES: usize = 64;
+const BLOCK_BYTES: u64 = BLOCK_PAGES as u64 * PAGE;
 
 /// Limits a table to 8 MiB, which is enough for 4 GiB of dense memory. Further pages are sent with every point.
 const BLOCKS_MAX: usize = 16_384;
@@ -153,7 +167,7 @@ mod tests {
         for block in 0..=BLOCKS_MAX {
             table.insert(HomePid::new(7), (block * BLOCK_PAGES * PAGE_BYTES) as u64, &[1]);
         }
-        assert_eq!(table.blocks.len(), BLOCKS_MAX);
+        assert_eq!(table.pages.blocks.len(), BLOCKS_MAX);
     }
 
     #[test]

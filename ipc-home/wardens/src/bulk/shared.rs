@@ -4,7 +4,6 @@
 //! dirty tracking is not possible. Changes are instead detected by rereading the pages and comparing digests, at about
 //! a microsecond per 4 KiB.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -18,6 +17,7 @@ use migration::travel::shared;
 use migration::travel::tracking::PageChanges;
 use rangemap::RangeSet;
 
+use super::page_digests::DigestMap;
 use super::process::PageSource;
 use crate::memory::{FIRST_SHARED_OBJECT_ID, LayoutPlan};
 
@@ -33,7 +33,8 @@ pub(super) struct SharedObject {
     range: Range<u64>,
     /// Whether `range` follows the size of the file, which the program can change until it is frozen.
     is_whole_file: bool,
-    digests: PageDigests,
+    /// The digest of each page that the receiver has, by offset.
+    digests: DigestMap<()>,
     /// The single-mapping layout with which this shared memory object was last announced to the receiver.
     layout: Option<Layout>,
 }
@@ -78,7 +79,7 @@ impl SharedMemory {
             file,
             range,
             is_whole_file,
-            digests: PageDigests::default(),
+            digests: DigestMap::default(),
             layout: None,
         });
     }
@@ -111,17 +112,17 @@ impl SharedObject {
         let mut changes = PageChanges::default();
         for part in written.gaps(&(0..bytes)) {
             self.digests
-                .clear_range(part, |page| pages::append_range(&mut changes.discarded, page, page + PAGE));
+                .clear((), part, |page| pages::append_range(&mut changes.discarded, page, page + PAGE));
         }
         let mut buffer = vec![0; READ_BLOCK_BYTES];
         for part in written.iter() {
             let mut at = part.start;
             while at < part.end {
-                let end = part.end.min(read_block_start(at) + READ_BLOCK_BYTES_U64);
+                let end = part.end.min((at + 1).next_multiple_of(READ_BLOCK_BYTES as u64));
                 let data = &mut buffer[..usize::try_from(end - at).unwrap_or(READ_BLOCK_BYTES)];
                 shared::read(&self.file, base + at, data)?;
                 for (page, content) in (at..).step_by(PAGE_BYTES).zip(data.chunks(PAGE_BYTES)) {
-                    if self.digests.get(page) != digest::of_page(content) {
+                    if self.digests.get((), page) != digest::of_page(content) {
                         pages::append_range(&mut changes.send, page, page + PAGE);
                     }
                 }
@@ -143,61 +144,19 @@ impl SharedObject {
     }
 }
 
-/// The digest of each page that the receiver has, by offset, or 0 for a page that it lacks.
-#[derive(Default)]
-struct PageDigests(BTreeMap<u64, Box<[u64; READ_BLOCK_PAGES]>>);
-
-impl PageDigests {
-    fn get(&self, page: u64) -> u64 {
-        self.0.get(&read_block_start(page)).map_or(0, |block| block[index_in_read_block(page)])
-    }
-
-    fn set(&mut self, page: u64, digest: u64) {
-        let block = self.0.entry(read_block_start(page)).or_insert_with(|| Box::new([0; READ_BLOCK_PAGES]));
-        block[index_in_read_block(page)] = digest;
-    }
-
-    /// Clears the digests in `range`, and calls `on_cleared` for each page that had one.
-    fn clear_range(&mut self, range: Range<u64>, mut on_cleared: impl FnMut(u64)) {
-        for (start, block) in self.0.range_mut(read_block_start(range.start)..range.end) {
-            for (page, digest) in (*start..).step_by(PAGE_BYTES).zip(block.iter_mut()) {
-                if *digest != 0 && range.contains(&page) {
-                    *digest = 0;
-                    on_cleared(page);
-                }
-            }
-        }
-    }
-}
-
-fn read_block_start(page: u64) -> u64 {
-    page / READ_BLOCK_BYTES_U64 * READ_BLOCK_BYTES_U64
-}
-
-fn index_in_read_block(page: u64) -> usize {
-    usize::try_from(page % READ_BLOCK_BYTES_U64 / PAGE).unwrap_or(0)
-}
-
 impl PageSource for SharedObject {
     fn read(&self, runs: &[PageRun]) -> io::Result<Vec<u8>> {
-        let mut data = Vec::with_capacity(runs.iter().map(PageRun::bytes).sum());
-        for run in runs {
-            let at = data.len();
-            data.resize(at + run.bytes(), 0);
-            shared::read(&self.file, self.range.start + run.start, &mut data[at..])?;
-        }
-        Ok(data)
+        pages::read_runs_with(runs, |start, part| shared::read(&self.file, self.range.start + start, part))
     }
 
     fn mark_sent(&mut self, runs: &[PageRun], data: &[u8]) {
-        let offsets = runs.iter().flat_map(|run| (run.start..run.end()).step_by(PAGE_BYTES));
-        for (page, content) in offsets.zip(data.chunks(PAGE_BYTES)) {
-            self.digests.set(page, digest::of_page(content));
+        for (page, content) in pages::with_content(runs, data) {
+            self.digests.set((), page, digest::of_page(content));
         }
     }
 
     fn mark_corrupted(&mut self, runs: &[PageRun]) {
-        runs.iter().for_each(|run| self.digests.clear_range(run.start..run.end(), |_| ()));
+        runs.iter().for_each(|run| self.digests.clear((), run.start..run.end(), |_| ()));
     }
 }
 
@@ -210,8 +169,6 @@ fn shared_object_layout(number: u64, bytes: u64) -> Layout {
 
 /// Size of one read of a shared memory object, chosen so that the data stays in the CPU cache until it is hashed.
 const READ_BLOCK_BYTES: usize = 256 << 10;
-const READ_BLOCK_BYTES_U64: u64 = READ_BLOCK_BYTES as u64;
-const READ_BLOCK_PAGES: usize = READ_BLOCK_BYTES / PAGE_BYTES;
 
 #[cfg(test)]
 mod tests {
@@ -229,7 +186,7 @@ mod tests {
             file,
             is_whole_file: false,
             range: 0..8 * PAGE,
-            digests: PageDigests::default(),
+            digests: DigestMap::default(),
             layout: None,
         };
         let (plan, changes) = memory.scan_changes(false).unwrap();

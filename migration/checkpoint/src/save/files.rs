@@ -12,9 +12,8 @@ use machine::pid::LocalPid;
 use machine::procfs::{self, FdInfo, MapLine, MountLine};
 use machine::user_files::PathFd;
 use migration::travel::layout::is_jvm_perf_data;
-use rustix::fs::{
-    Access, AtFlags, CWD, SealFlags, SeekFrom, accessat, fcntl_get_seals, fstatfs, major, minor, seek,
-};
+use migration::travel::shared;
+use rustix::fs::{Access, AtFlags, CWD, SealFlags, accessat, fcntl_get_seals, fstatfs, major, minor};
 
 use super::SaveError;
 use super::outsiders::{MappedInode, Outsiders};
@@ -160,7 +159,9 @@ impl<'a> FileTable<'a> {
             let kind = if path.is_none() {
                 let file = open()?;
                 entry.check_unlinked(&file, outsiders)?;
-                description.areas.push(Area { owner: AreaOwner::File(index), ranges: data_ranges(&file)? });
+                let data = shared::data_ranges(&file, 0..u64::MAX)?;
+                let ranges = data.iter().map(|part| (part.start, part.end - part.start)).collect();
+                description.areas.push(Area { owner: AreaOwner::File(index), ranges });
                 let is_memory = fstatfs(&file)?.f_type == libc::TMPFS_MAGIC || entry.is_jvm_perf_data();
                 stores.insert(AreaOwner::File(index), Store::File(file));
                 FileKind::Unlinked { size: metadata.len(), mode: metadata.mode() & 0o777, is_memory }
@@ -285,19 +286,6 @@ fn find_path(root: &PathFd, link_text: &Path, metadata: &Metadata) -> Result<Opt
 fn without_deleted_suffix(link_text: &Path) -> PathBuf {
     let text = link_text.as_os_str().as_bytes();
     std::ffi::OsString::from_vec(text.strip_suffix(b" (deleted)").unwrap_or(text).to_vec()).into()
-}
-
-/// Returns the offset and length of each part of a file that is no hole.
-fn data_ranges(file: &File) -> io::Result<Vec<(u64, u64)>> {
-    let (mut ranges, mut end) = (Vec::new(), 0);
-    loop {
-        let start = match seek(file, SeekFrom::Data(end)) {
-            Err(rustix::io::Errno::NXIO) => return Ok(ranges),
-            start => start?,
-        };
-        end = seek(file, SeekFrom::Hole(start))?;
-        ranges.push((start, end - start));
-    }
 }
 
 /// How the names start under which NFS keeps a deleted file until it is closed.

@@ -6,10 +6,10 @@ use std::path::Path;
 use machine::pid::LocalPid;
 use machine::procfs;
 use machine::reason::ReasonCode;
-use machine::sys::pagemap::{self, Query};
+use machine::sys::pagemap;
 use migration::travel::image::Layout;
 use migration::travel::layout::{self, InspectedAt};
-use migration::travel::pages::{append_range, populated_except};
+use migration::travel::pages::{guards_in, populated_except};
 
 use super::SaveError;
 use super::files::FileTable;
@@ -56,14 +56,7 @@ pub(super) fn private_pages(
 ) -> Result<Vec<(u64, u64)>, SaveError> {
     let (table, mut ranges) = (File::open(format!("/proc/{pid}/pagemap"))?, Vec::new());
     for vma in &layout.vmas {
-        let mut guards = Vec::new();
-        if pagemap::guard_category() != 0 {
-            let query = Query { any_of: pagemap::guard_category(), ..Query::default() };
-            for region in pagemap::scan(&table, vma.start, vma.end, query)? {
-                append_range(&mut guards, region.start, region.end);
-            }
-        }
-        layout.guards.extend(guards);
+        layout.guards.extend(guards_in(&table, vma)?);
         let file =
             mappings.binary_search_by_key(&vma.start, |mapping| mapping.start).ok().map(|at| mappings[at]);
         if file.is_some_and(|file| file.is_shared) || droppable.contains(&vma.start) {
