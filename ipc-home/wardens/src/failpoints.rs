@@ -30,10 +30,10 @@ use std::time::Duration;
 use std::{env, io};
 
 use machine::sys::kernel;
+use machine::time_namespace::Clocks;
 use rustix::process::{Signal, getpid, kill_process};
 
 use crate::RunError;
-use crate::clocks::Clocks;
 
 /// Enables the fault injection that the `HOMING_FAIL` environment variable specifies, for tests.
 ///

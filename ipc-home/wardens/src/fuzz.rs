@@ -10,6 +10,7 @@ use ipc_home::channels::protocol::{
 };
 use ipc_home::channels::queue::{Capacity, StreamChunk};
 use machine::pid::HomePid;
+use machine::time_namespace::Clocks;
 use migration::process::reserved_region::ReservedRegion;
 use migration::travel::image::{FamilyImage, Layout, ProcessImage, ThreadImage};
 use migration::travel::pages::PageRun;
@@ -18,7 +19,6 @@ use transport::wire::MESSAGE_BYTES_MAX;
 use transport::{Epoch, KeyHash};
 
 use super::bulk::TransferStats;
-use super::clocks::Clocks;
 use super::memory::{BarrierAck, PageFetchReply, PageFetchRequest};
 use super::messages::{ToGuest, ToHome};
 

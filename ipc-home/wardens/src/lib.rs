@@ -17,7 +17,6 @@ use machine::pid::LocalPid;
 
 mod backlog;
 mod bulk;
-mod clocks;
 mod control_socket;
 pub mod cooldown;
 mod endpoints;

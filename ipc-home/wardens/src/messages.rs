@@ -46,6 +46,7 @@ use ipc_home::channels::protocol::{ChannelCommand, ChannelId, ChannelReport, Pro
 use ipc_home::guest::{FamilyPermissions, TripSummary};
 use ipc_home::store::MappedContent;
 use machine::pid::HomePid;
+use machine::time_namespace::Clocks;
 use migration::process::reserved_region::ReservedRegion;
 use migration::travel::image::{BodyRestrictions, FamilyImage};
 use migration::travel::program::ProgramImage;
@@ -56,7 +57,6 @@ use transport::text::Text;
 use transport::{Epoch, KeyHash};
 
 use super::bulk::{ProgressSnapshot, TransferStats};
-use super::clocks::Clocks;
 use super::parts::MessagePart;
 
 /// A control message from the home warden to a guest warden.

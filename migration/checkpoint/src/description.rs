@@ -10,6 +10,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use machine::pid::HomePid;
+use machine::time_namespace::Clocks;
 use migration::cpu::CpuFeatures;
 use migration::travel::image::ProcessImage;
 use migration::vdso;
@@ -32,6 +33,7 @@ pub struct Description {
     /// The CPU features that the programs may use.
     pub cpu: CpuFeatures,
     pub(crate) vdso: vdso::Image,
+    /// The programs' clocks when they were frozen.
     pub(crate) clocks: Clocks,
     /// The processes. The first is the program, and parents precede their children.
     pub processes: Vec<Process>,
@@ -63,13 +65,6 @@ pub(crate) struct Ownership {
     pub(crate) gid: u32,
     /// The type and the permissions, as in `st_mode`.
     pub(crate) mode: u32,
-}
-
-/// The programs' `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` when they were frozen.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Clocks {
-    pub(crate) monotonic_ns: i64,
-    pub(crate) boottime_ns: i64,
 }
 
 /// A process and its position in the tree.

@@ -1,10 +1,58 @@
-//! The offsets of time namespaces; see time_namespaces(7).
+//! Clock readings, and the offsets with which time namespaces continue from them; see time_namespaces(7).
 
 use std::fmt::Display;
 use std::ops::{Add, Sub};
+use std::time::Duration;
 use std::{fs, io};
 
+use serde::{Deserialize, Serialize};
+
 use crate::procfs;
+use crate::sys::{Errno, clock};
+
+/// Readings of `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` at one instant, in nanoseconds. Checkpoint files store them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Clocks {
+    /// CLOCK_MONOTONIC.
+    pub monotonic_ns: i64,
+    /// CLOCK_BOOTTIME.
+    pub boottime_ns: i64,
+}
+
+impl Clocks {
+    /// Reads this machine's clocks.
+    ///
+    /// # Errors
+    /// Returns the errno of `clock_gettime`.
+    pub fn now() -> Result<Clocks, Errno> {
+        Ok(Clocks { monotonic_ns: clock::monotonic_ns()?, boottime_ns: clock::boottime_ns()? })
+    }
+
+    /// Returns the readings of clocks that are ahead of these.
+    #[must_use]
+    pub fn shifted(self, ahead: ClockOffsets) -> Clocks {
+        Clocks {
+            monotonic_ns: self.monotonic_ns.saturating_add(ahead.monotonic_ns),
+            boottime_ns: self.boottime_ns.saturating_add(ahead.boottime_ns),
+        }
+    }
+
+    /// Returns how far these clocks are ahead of `other`.
+    #[must_use]
+    pub fn lead_over(self, other: Clocks) -> ClockOffsets {
+        ClockOffsets {
+            monotonic_ns: self.monotonic_ns.saturating_sub(other.monotonic_ns),
+            boottime_ns: self.boottime_ns.saturating_sub(other.boottime_ns),
+        }
+    }
+
+    /// Returns the largest amount by which either clock is ahead of its counterpart in `other`.
+    #[must_use]
+    pub fn max_lead_over(self, other: Clocks) -> Duration {
+        let lead = self.lead_over(other);
+        Duration::from_nanos(u64::try_from(lead.monotonic_ns.max(lead.boottime_ns)).unwrap_or(0))
+    }
+}
 
 /// How far one set of clocks is ahead of another, in nanoseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

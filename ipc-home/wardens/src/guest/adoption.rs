@@ -3,13 +3,13 @@
 use handoff::StateDigest;
 use ipc_home::guest::Bodies;
 use machine::pid::HomePid;
+use machine::time_namespace::Clocks;
 use migration::arrive::cgroups::FamilyCgroups;
 
 use super::GuestWarden;
 use super::arrival::ArrivingProgram;
 use super::error::StepError;
 use super::home_link::HomeLink;
-use crate::clocks::Clocks;
 use crate::control::FAMILY_SLOTS_MAX;
 use crate::messages::ToHome;
 

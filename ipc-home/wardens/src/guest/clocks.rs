@@ -11,9 +11,7 @@
 
 use std::time::Duration;
 
-use machine::time_namespace::ClockOffsets;
-
-use crate::clocks::Clocks;
+use machine::time_namespace::{ClockOffsets, Clocks};
 
 /// Estimates the offset of home's clocks from this node's, by querying them several times.
 #[derive(Debug, Default)]

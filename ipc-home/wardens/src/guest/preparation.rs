@@ -9,6 +9,7 @@ use std::time::Duration;
 use handoff::HandoffRequest;
 use ipc_home::guest::{FamilyPermissions, GuestFamily};
 use ipc_home::store::{FamilyStore, PageStore};
+use machine::time_namespace::Clocks;
 use migration::arrive::cgroups::{self, FamilyCgroups};
 use migration::arrive::init::FamilyInitProcess;
 use migration::process::reserved_region::ReservedRegion;
@@ -24,7 +25,6 @@ use super::identity::WardenContext;
 use super::low_memory::MemoryWatch;
 use super::{Event, EventSender};
 use crate::bulk::PagesThreadHandle;
-use crate::clocks::Clocks;
 use crate::messages::ToHome;
 
 /// The parameters of [`ToGuest::Prepare`](crate::messages::ToGuest::Prepare).

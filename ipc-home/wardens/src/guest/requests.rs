@@ -4,6 +4,7 @@
 use handoff::decide::{GuestAction, GuestEvent};
 use handoff::{HandoffReply, HandoffRequest, StateDigest};
 use machine::priority;
+use machine::time_namespace::Clocks;
 use migration::travel::digest::Transfer;
 use migration::travel::image::FamilyImage;
 
@@ -15,7 +16,6 @@ use super::family::FamilyStage;
 use super::preparation::PrepareRequest;
 use super::{Event, GuestWarden};
 use crate::bulk::{TransferError, await_reply};
-use crate::clocks::Clocks;
 use crate::endpoints::reachable_address;
 use crate::freezing::Purpose;
 use crate::messages::{ToGuest, ToHome};

@@ -11,13 +11,12 @@ use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
 use machine::reason::Reason;
 use machine::sys::Errno;
-use machine::time_namespace::ClockOffsets;
+use machine::time_namespace::{ClockOffsets, Clocks};
 use migration::leave::sharers;
 use transport::ProcessId;
 use transport::identity::WardenKey;
 
 use super::error::MoveError;
-use crate::clocks::Clocks;
 use crate::settings::WardenSettings;
 use crate::{LossRecord, confined};
 

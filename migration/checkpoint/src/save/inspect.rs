@@ -5,8 +5,8 @@ use std::fs::File;
 use machine::clock::unix_ms;
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::{clock, kcmp};
-use machine::time_namespace::ClockOffsets;
+use machine::sys::kcmp;
+use machine::time_namespace::{ClockOffsets, Clocks};
 use machine::user_files::Credentials;
 use machine::user_process::PinnedProcess;
 use migration::cpu::{CpuFeatures, MicroarchLevel};
@@ -25,7 +25,7 @@ use super::{Order, SaveError, memory, process};
 use crate::THREADS_MAX;
 use crate::caller::Mounts;
 use crate::content::{Store, Stores};
-use crate::description::{Area, AreaOwner, Clocks, Description, Life, Origin, Process, RunningProcess};
+use crate::description::{Area, AreaOwner, Description, Life, Origin, Process, RunningProcess};
 use crate::skeleton::is_in_restored_namespace;
 
 /// All that is needed to write a checkpoint of a frozen tree.
@@ -111,10 +111,7 @@ fn describe_surroundings(order: &Order, live: &[LocalPid], uid: u32) -> Result<D
         program: (first.pid, first.start_ticks),
     };
     let ahead = ClockOffsets::of(program) - ClockOffsets::of("self");
-    let clocks = Clocks {
-        monotonic_ns: clock::monotonic_ns()? + ahead.monotonic_ns,
-        boottime_ns: clock::boottime_ns()? + ahead.boottime_ns,
-    };
+    let clocks = Clocks::now()?.shifted(ahead);
     let all = CpuFeatures::detect().only_listed_in_cpuinfo();
     let cpu = match MicroarchLevel::common_to(live).ok().flatten() {
         Some(level) => level.restrict(all),

@@ -10,8 +10,8 @@ use machine::exit::error_chain;
 use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::namespaces::{self, Flags};
-use machine::sys::{clock, confine, pidfd, signal, spawn};
-use machine::time_namespace::ClockOffsets;
+use machine::sys::{confine, pidfd, signal, spawn};
+use machine::time_namespace::{ClockOffsets, Clocks};
 use machine::user_files::{Credentials, PathFd};
 use machine::user_process::{Namespace, PinnedProcess};
 use rustix::event::{PollFd, PollFlags, poll};
@@ -23,10 +23,7 @@ use crate::link::Link;
 
 /// Creates a time namespace in which the tree's clocks continue, unless this node's do that. This process stays outside.
 pub(super) fn create_time_namespace(plan: &Plan) -> Result<Option<OwnedFd>, SkeletonError> {
-    let ahead = ClockOffsets {
-        monotonic_ns: plan.clocks.monotonic_ns.saturating_sub(clock::monotonic_ns()?),
-        boottime_ns: plan.clocks.boottime_ns.saturating_sub(clock::boottime_ns()?),
-    };
+    let ahead = plan.clocks.lead_over(Clocks::now()?);
     if plan.is_same_boot && ahead.monotonic_ns <= 0 && ahead.boottime_ns <= 0 {
         return Ok(None);
     }

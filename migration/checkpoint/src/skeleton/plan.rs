@@ -3,10 +3,11 @@
 use itertools::Itertools;
 use machine::pid::HomePid;
 use machine::procfs;
+use machine::time_namespace::Clocks;
 use migration::process::reserved_region::ReservedRegion;
 use serde::{Deserialize, Serialize};
 
-use crate::description::{Clocks, Description, Position, Process};
+use crate::description::{Description, Position, Process};
 use crate::{PROCESSES_MAX, THREADS_MAX};
 
 /// The processes and threads to create.

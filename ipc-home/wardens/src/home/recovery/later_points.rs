@@ -10,12 +10,12 @@ use handoff::Incarnation;
 use handoff::point_schedule::{FamilySize, PointNeed, PointSchedule};
 use ipc_home::deputy::Deputy;
 use machine::procfs;
+use machine::time_namespace::Clocks;
 use migration::travel::image::FamilyImage;
 use tokio::task::JoinSet;
 
 use super::kept_pages::KeptPages;
 use super::{Point, Recovery, RecoveryError, may_run_at_home, new_point_file};
-use crate::clocks::Clocks;
 use crate::files::TransientLock;
 use crate::home::{Event, EventSender, Family, Guest, MoveError, MoveResult};
 use crate::messages::{PointRequest, ToGuest};

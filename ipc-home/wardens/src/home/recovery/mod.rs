@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use ipc_home::deputy::{Deputy, Uncovered};
 use machine::procfs;
+use machine::time_namespace::Clocks;
 use migration::travel::image::FamilyImage;
 
 use self::kept_pages::KeptPages;
 use self::later_points::LaterPoints;
 use super::{EventSender, Family, Guest, Migration, MoveError};
-use crate::clocks::Clocks;
 use crate::control::RecoveryStatus;
 use crate::describe;
 use crate::point_store::{Destination, DiskQuota, PendingMemory, PointWriter, StoreError};
