@@ -24,9 +24,8 @@ impl Capabilities {
     /// Adds a named value. A value that is too long for a message is omitted with a warning.
     #[must_use]
     pub fn with(mut self, name: &str, value: &impl Serialize) -> Capabilities {
-        let mut bytes = Vec::new();
-        match wire::encode(value, &mut bytes) {
-            Ok(()) => self.0.push(Capability { name: name.to_owned(), value: bytes }),
+        match wire::to_vec(value) {
+            Ok(value) => self.0.push(Capability { name: name.to_owned(), value }),
             Err(error) => tracing::warn!("cannot advertise {name} to peers: {error}"),
         }
         self

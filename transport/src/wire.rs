@@ -80,6 +80,15 @@ pub fn encode<T: Serialize + ?Sized>(message: &T, bytes: &mut Vec<u8>) -> Result
     Ok(())
 }
 
+/// Like [`encode`], into a new buffer.
+///
+/// # Errors
+/// See [`encode`].
+pub fn to_vec<T: Serialize + ?Sized>(message: &T) -> Result<Vec<u8>, WireError> {
+    let mut bytes = Vec::new();
+    encode(message, &mut bytes).map(|()| bytes)
+}
+
 /// Like [`encode`], but with fixed-width integers. Use it for messages whose size must not depend on their content,
 /// such as those that must fit in a datagram.
 ///
@@ -172,9 +181,7 @@ fn decode_with<'de, T>(
 /// # Errors
 /// See [`encode`] and [`decode`].
 pub fn check_round_trip<T: Serialize + DeserializeOwned>(message: &T) -> Result<(), WireError> {
-    let mut bytes = Vec::new();
-    encode(message, &mut bytes)?;
-    decode::<T>(&bytes).map(drop)
+    decode::<T>(&to_vec(message)?).map(drop)
 }
 
 /// A writer that fails with [`EncodeError::UnexpectedEnd`] at the size limit, before it allocates more.

@@ -11,7 +11,6 @@
 //! | the command line | by the agent's greeting |
 //! | an agent, to a warden | it sends both: [`send_to_warden`] |
 
-use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncWrite};
 use transport::frame::{FrameError, Reader, Writer};
 use transport::text::ERROR_REASONS_MAX;
@@ -107,8 +106,8 @@ macro_rules! message {
     };
 }
 
-message!(ToWarden, wire::decode, encode_bincode);
-message!(FromWarden, wire::decode, encode_bincode, {
+message!(ToWarden, wire::decode, wire::to_vec);
+message!(FromWarden, wire::decode, wire::to_vec, {
     fn encode_additions(&self) -> Vec<u8> {
         let FromWarden::Refused(reasons) = self else { return Vec::new() };
         let codes = reasons.iter().take(ERROR_REASONS_MAX).map(|reason| reason.code);
@@ -121,15 +120,6 @@ message!(FromWarden, wire::decode, encode_bincode, {
         }
     }
 });
-
-/// Encodes a message that needs no conversion for the legacy encoding.
-///
-/// # Errors
-/// See [`wire::encode`].
-pub fn encode_bincode(message: &impl Serialize) -> Result<Vec<u8>, WireError> {
-    let mut bytes = Vec::new();
-    wire::encode(message, &mut bytes).map(|()| bytes)
-}
 
 /// Sends a request or reply as one frame, in the given encoding.
 ///

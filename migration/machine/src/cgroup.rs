@@ -93,6 +93,15 @@ pub fn enter_cgroups_of(process: &PinnedProcess) -> io::Result<()> {
     Ok(())
 }
 
+/// Repeats `enter`, which creates a cgroup and joins it, because a concurrent cleanup may remove the cgroup as stale
+/// while it is still empty.
+///
+/// # Errors
+/// Returns the error of the last attempt.
+pub fn enter_with_retries<T>(enter: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    (1..ENTER_ATTEMPTS_MAX).map(|_| enter()).find(Result::is_ok).unwrap_or_else(enter)
+}
+
 fn may_stay_in_agent_cgroup() -> bool {
     env::var_os(KILL_MODE_ENV_VAR).is_some_and(|mode| mode == KILL_MODE_AGENT_ONLY)
 }
@@ -192,9 +201,7 @@ impl CgroupMove {
 
     /// Moves this process into the new cgroup, and logs a warning if that fails.
     fn perform_or_warn(&self) -> Option<JoinedCgroup> {
-        // Retry, because a concurrent cleanup may remove the new cgroup while it is still empty.
-        let joined =
-            (1..CGROUP_MOVE_ATTEMPTS).find_map(|_| self.perform().ok()).map_or_else(|| self.perform(), Ok);
+        let joined = enter_with_retries(|| self.perform());
         if let Err(error) = &joined {
             tracing::warn!(from = %self.from.display(), %error, "cannot leave the agent's cgroup; stopping the agent's service will kill this process too");
         }
@@ -222,7 +229,7 @@ const UNIT_SUFFIXES: [&str; 2] = [".service", ".scope"];
 /// Extension of the files that list the cgroups created to outlive the agent, so that they can be removed later.
 const CGROUP_RECORD_EXTENSION: &str = "groups";
 
-const CGROUP_MOVE_ATTEMPTS: u32 = 5;
+const ENTER_ATTEMPTS_MAX: u32 = 5;
 
 #[cfg(test)]
 mod tests {

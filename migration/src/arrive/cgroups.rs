@@ -34,7 +34,7 @@ use transport::NodeId;
 pub use delegation::{Delegation, GUESTS_UNIT, accept_delegation};
 pub use hierarchy::CONTROLLERS;
 use hierarchy::{Hierarchy, cgroups_of, hierarchies, hierarchies_with};
-use machine::cgroup::membership_file;
+use machine::cgroup::{enter_with_retries, membership_file};
 pub use memory::{MemoryAlarm, MemoryPools};
 pub use task::{ChargedMemory, TaskCgroup, TaskCgroups};
 
@@ -142,9 +142,7 @@ impl FamilyCgroups {
     pub(crate) fn enter(&self) -> CgroupCleanup {
         remove_stale_cgroups();
         let handles = self.hierarchies.iter().filter_map(|hierarchy| {
-            // Retry, because a concurrent cleanup may remove the new cgroup as stale.
-            let tried = (1..ENTER_ATTEMPTS_MAX).map(|_| self.enter_hierarchy(hierarchy)).find(Result::is_ok);
-            let handle = tried.unwrap_or_else(|| self.enter_hierarchy(hierarchy));
+            let handle = enter_with_retries(|| self.enter_hierarchy(hierarchy));
             let dir = hierarchy.parent.display();
             handle.inspect_err(|error| tracing::warn!(%dir, %error, "cannot create a cgroup for the family; its limits do not apply")).ok()
         });
@@ -276,7 +274,7 @@ pub fn memory_left_bytes() -> Option<u64> {
 }
 
 fn memory_left_in(group: &Path) -> Option<u64> {
-    let number = |file| fs::read_to_string(group.join(file)).ok()?.trim().parse::<u64>().ok();
+    let number = |file| memory::read_number(&group.join(file));
     let versions = [("memory.max", "memory.current"), ("memory.limit_in_bytes", "memory.usage_in_bytes")];
     versions.into_iter().find_map(|(limit, usage)| Some(number(limit)?.saturating_sub(number(usage)?)))
 }
@@ -328,7 +326,6 @@ const USER_CGROUP_PREFIX: &str = "homing-confined-";
 const TOTAL_CGROUP_PREFIX: &str = "homing-all-guests-";
 /// The files that contain the OOM kill count, in cgroup v1 and v2.
 const OOM_EVENT_FILES: [&str; 2] = ["memory.oom_control", "memory.events"];
-const ENTER_ATTEMPTS_MAX: u32 = 5;
 /// How long to wait for the kernel to kill a family's last processes.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(10);
 const REMOVE_RETRY_INTERVAL: Duration = Duration::from_millis(5);

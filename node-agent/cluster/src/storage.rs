@@ -167,9 +167,7 @@ fn unusable_error(path: &Path, reason: impl Display) -> StorageError {
 }
 
 fn encode_row(value: &impl Serialize) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    wire::encode(value, &mut bytes).map_err(io::Error::other)?;
-    Ok(bytes)
+    wire::to_vec(value).map_err(io::Error::other)
 }
 
 /// Syncs the file and drops it from the page cache. After a failed write, possibly by an earlier agent, the cache may

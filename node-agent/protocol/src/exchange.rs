@@ -1,6 +1,5 @@
 //! The codecs of this crate's messages, and the functions of [`ipc_messages::exchange`] that send them.
 
-use ipc_messages::exchange::encode_bincode;
 pub use ipc_messages::exchange::{Encoding, Message, recv_reply, recv_request, send, send_to_warden};
 use ipc_messages::message;
 use tokio::io::AsyncWrite;
@@ -12,10 +11,10 @@ use crate::api::{Request, Response};
 use crate::legacy;
 use crate::peer::{PeerRequest, PeerResponse};
 
-message!(Request, wire::decode, encode_bincode);
+message!(Request, wire::decode, wire::to_vec);
 message!(Response, legacy::decode_response, legacy::encode_response);
-message!(PeerRequest, legacy::decode_peer_request, encode_bincode);
-message!(PeerResponse, wire::decode, encode_bincode);
+message!(PeerRequest, legacy::decode_peer_request, wire::to_vec);
+message!(PeerResponse, wire::decode, wire::to_vec);
 
 /// Sends a request with the marker of a storage format after the first. A receiver that does not know that format
 /// replies "unsupported", instead of skipping the fields that it does not know.

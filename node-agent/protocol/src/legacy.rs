@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use ipc_messages::exchange::encode_bincode;
 use machine::reason::released;
 use transport::wire::stored::StorageFormat;
 use transport::wire::{self, WireError};
@@ -29,10 +28,10 @@ pub(crate) fn decode_peer_request(bytes: &[u8]) -> Result<PeerRequest, WireError
 
 /// In the legacy encoding, a view is followed by a separate list of the confined processes.
 pub(crate) fn encode_response(response: &Response) -> Result<Vec<u8>, WireError> {
-    let Response::View(view) = response else { return encode_bincode(response) };
+    let Response::View(view) = response else { return wire::to_vec(response) };
     let confined =
         view.processes.iter().filter_map(|process| Some((process.id(), process.confinement.as_ref()?)));
-    encode_bincode(&(response, confined.collect::<Vec<_>>()))
+    wire::to_vec(&(response, confined.collect::<Vec<_>>()))
 }
 
 pub(crate) fn decode_response(bytes: &[u8]) -> Result<Response, WireError> {

@@ -84,8 +84,7 @@ impl fmt::Display for StorageFormat {
 /// See [`super::encode`] and [`extensible::encode`].
 pub fn encode<T: Serialize + ?Sized>(message: &T, format: StorageFormat) -> Result<Vec<u8>, WireError> {
     if format == StorageFormat::V1 {
-        let mut bytes = Vec::new();
-        return super::encode(message, &mut bytes).map(|()| bytes);
+        return super::to_vec(message);
     }
     Ok([MARKER, &[format.number()], &extensible::encode(message)?].concat())
 }

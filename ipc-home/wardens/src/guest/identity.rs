@@ -49,10 +49,9 @@ impl WardenContext {
         let Some(time) = guest.map(|guest| guest.bodies.cpu_time()) else { return };
         let cpu_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let cpu_time = GuestCpuTime { family: self.offer.process, warden: std::process::id(), cpu_ms };
-        let mut bytes = Vec::new();
         let path = self.settings.control_socket.with_extension(CPU_TIME_EXTENSION);
         // On a full file system, only the block that the agent has allocated can be written.
-        if wire::encode(&cpu_time, &mut bytes).is_ok()
+        if let Ok(bytes) = wire::to_vec(&cpu_time)
             && write_atomically(&path, &bytes).is_err()
             && let Err(error) =
                 File::options().write(true).open(&path).and_then(|mut file| file.write_all(&bytes))

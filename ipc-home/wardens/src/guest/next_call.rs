@@ -3,11 +3,12 @@
 //! The kernel wakes a thread that polls a seccomp listener on the caller's CPU, which is cheaper than waking
 //! another CPU. That request is lost on its way through epoll.
 
-use std::fs;
-use std::os::fd::{AsFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use machine::pid::LocalPid;
+use machine::procfs;
 use machine::sys::{pidfd, seccomp};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -74,9 +75,8 @@ impl NextCallWait {
 
 /// Duplicates the descriptor of this process's epoll instance, to which tokio gives no access.
 fn duplicate_epoll() -> Option<OwnedFd> {
-    let mut entries = fs::read_dir("/proc/self/fd").ok()?.flatten();
-    let is_epoll = |entry: &fs::DirEntry| fs::read_link(entry.path()).is_ok_and(|link| link == *EPOLL_LINK);
-    let number: RawFd = entries.find(is_epoll)?.file_name().to_str()?.parse().ok()?;
+    let is_epoll = |link: &Path| link.read_link().is_ok_and(|target| target == *EPOLL_LINK);
+    let (number, _) = procfs::descriptors("self").find(|(_, link)| is_epoll(link))?;
     pidfd::duplicate_fd(LocalPid::own(), number).ok()
 }
 

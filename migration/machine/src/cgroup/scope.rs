@@ -20,7 +20,8 @@ pub(super) fn enter_new_scope(controllers: &[&str]) -> io::Result<()> {
     // The scope of an earlier process with this PID may still hold its descendants.
     let name = format!("{}-{pid}-{}.scope", super::SURVIVOR_CGROUP_NAME, crate::clock::unix_ms());
     let groups = || fs::read_to_string("/proc/self/cgroup");
-    let request = Command::new("busctl")
+    let mut request = Command::new("busctl");
+    request
         .args([&format!("--timeout={}", SYSTEMD_TIMEOUT.as_secs()), "call", "--"])
         .args(["org.freedesktop.systemd1", "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager"])
         .args(["StartTransientUnit", "ssa(sv)a(sa(sv))", &name, "fail", "6"])
@@ -34,12 +35,8 @@ pub(super) fn enter_new_scope(controllers: &[&str]) -> io::Result<()> {
         .args(["DelegateControllers", "as", &controllers.len().to_string()])
         .args(controllers)
         // No auxiliary units.
-        .arg("0")
-        .stdin(Stdio::null())
-        .output()?;
-    if !request.status.success() {
-        return Err(io::Error::other(String::from_utf8_lossy(&request.stderr).trim().to_owned()));
-    }
+        .arg("0");
+    output_of(&mut request)?;
     // The reply only queues a job. A child that started before the move would stay behind.
     let deadline = Instant::now() + SYSTEMD_TIMEOUT;
     while !groups()?.contains(&name) {
@@ -60,15 +57,17 @@ pub(super) fn restriction_of_own_unit() -> io::Result<Option<String>> {
     let Some(unit) = systemd_path(&groups).split('/').rfind(|part| part.ends_with(".service")) else {
         return Ok(None);
     };
-    let shown = Command::new("systemctl")
-        .args(["show", "--property", CGROUP_RESTRICTIONS, "--", unit])
-        .stdin(Stdio::null())
-        .output()?;
-    if !shown.status.success() {
-        return Err(io::Error::other(String::from_utf8_lossy(&shown.stderr).trim().to_owned()));
-    }
+    let shown =
+        output_of(Command::new("systemctl").args(["show", "--property", CGROUP_RESTRICTIONS, "--", unit]))?;
     let is_set = |line: &&str| !["=", "=infinity", "=auto", "=~"].iter().any(|unset| line.ends_with(unset));
-    Ok(String::from_utf8_lossy(&shown.stdout).lines().find(is_set).map(str::to_owned))
+    Ok(String::from_utf8_lossy(&shown).lines().find(is_set).map(str::to_owned))
+}
+
+/// Runs a command and returns its standard output. If it fails, the error is what it has printed on standard error.
+fn output_of(command: &mut Command) -> io::Result<Vec<u8>> {
+    let output = command.stdin(Stdio::null()).output()?;
+    let message = || String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    if output.status.success() { Ok(output.stdout) } else { Err(io::Error::other(message())) }
 }
 
 /// Returns the path of a process in systemd's hierarchy, given its `/proc/PID/cgroup`.

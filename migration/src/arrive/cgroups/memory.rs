@@ -153,7 +153,7 @@ impl MemoryAlarm {
     }
 }
 
-fn read_number(file: &Path) -> Option<u64> {
+pub(super) fn read_number(file: &Path) -> Option<u64> {
     fs::read_to_string(file).ok()?.trim().parse().ok()
 }
 

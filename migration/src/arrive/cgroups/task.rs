@@ -7,11 +7,11 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use machine::cgroup::membership_file;
+use machine::cgroup::{enter_with_retries, membership_file};
 use machine::clock::unix_ms;
 
 use super::hierarchy::hierarchies_with;
-use super::{Delegation, ENTER_ATTEMPTS_MAX, write_if_exists};
+use super::{Delegation, write_if_exists};
 
 /// The place for the cgroups of tasks.
 #[derive(Debug)]
@@ -53,9 +53,9 @@ impl TaskCgroup {
     /// # Errors
     /// Fails if the cgroup cannot be created or entered.
     pub fn enter(&self) -> io::Result<()> {
-        let enter = || fs::create_dir_all(&self.0).and_then(|()| fs::write(membership_file(&self.0), "0"));
-        // Retry, because a concurrent cleanup may remove the empty cgroup as stale.
-        (1..ENTER_ATTEMPTS_MAX).map(|_| enter()).find(Result::is_ok).unwrap_or_else(enter)
+        enter_with_retries(|| {
+            fs::create_dir_all(&self.0).and_then(|()| fs::write(membership_file(&self.0), "0"))
+        })
     }
 }
 
