@@ -227,9 +227,13 @@ impl Mounts {
                 && mount_and_inode(&self.root, "")
                     .is_some_and(|own| Some(own) == mount_and_inode(&self.root, "/"))
         };
-        let status = fork_child(|| i32::from(!compare())).and_then(wait_child).map_err(io::Error::other)?;
-        Ok(status.success())
+        check_in_child(compare)
     }
+}
+
+/// Returns the result of `check` in a child process, which may change its IDs and namespaces for it.
+pub(crate) fn check_in_child(check: impl FnOnce() -> bool) -> io::Result<bool> {
+    Ok(fork_child(|| i32::from(!check())).and_then(wait_child).map_err(io::Error::other)?.success())
 }
 
 fn new_socket() -> io::Result<OwnedFd> {

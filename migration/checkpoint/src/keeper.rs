@@ -18,7 +18,7 @@ use rustix::net::{Shutdown, shutdown};
 use rustix::process::{WaitOptions, getpid, set_child_subreaper, wait};
 use serde::{Deserialize, Serialize};
 
-use crate::caller::{Caller, Mounts};
+use crate::caller::{Caller, Mounts, check_in_child};
 use crate::link::Link;
 use crate::skeleton;
 
@@ -63,13 +63,9 @@ pub fn keep(caller: &Caller, mounts: &Mounts) -> io::Result<()> {
 
 /// Returns whether the user's limit allows a keeper and a program. The kernel checks neither, because root creates both.
 fn may_fork(user: &Credentials) -> io::Result<bool> {
-    let succeeds = |child: &dyn Fn() -> bool| {
-        fork_child(|| i32::from(!child()))
-            .and_then(wait_child)
-            .map(|status| status.success())
-            .map_err(io::Error::other)
-    };
-    succeeds(&|| confine::become_user(user.uid, user.gid, &user.groups).is_ok() && succeeds(&|| true).is_ok())
+    check_in_child(|| {
+        confine::become_user(user.uid, user.gid, &user.groups).is_ok() && check_in_child(|| true).is_ok()
+    })
 }
 
 fn build_in_child(caller: &Caller, mounts: &Mounts) -> io::Result<LocalPid> {

@@ -571,33 +571,6 @@ impl Origin {
 }
 
 impl TemporaryEntry {
-    /// Creates those of the items that are missing, and adds each to `new_items`.
-    fn create_missing<'a>(
-        &self,
-        items: &[&'a TemporaryItem],
-        new_items: &mut Vec<(SavedPath, &'a TemporaryItem)>,
-    ) -> io::Result<()> {
-        for item in items.iter().filter(|item| item.has_plain_path()) {
-            let path = self.path_of(&item.path);
-            match item.create(path.as_path(), self) {
-                Err(error)
-                    if matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound) =>
-                {
-                    if fs::symlink_metadata(path.as_path()).is_ok_and(|found| !is_own(&found)) {
-                        return Err(Obstacle::Foreign.into());
-                    }
-                    continue;
-                }
-                created => created?,
-            }
-            new_items.push((path.clone(), item));
-            if !item.is_regular_file() {
-                item.finish(path.as_path())?;
-            }
-        }
-        Ok(())
-    }
-
     fn failure(&self, error: io::Error) -> RestoreError {
         file_error("restore the temporary file", self.path.as_path())(error)
     }

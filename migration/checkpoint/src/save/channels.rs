@@ -70,10 +70,8 @@ impl<'a> Channels<'a> {
         if !has_both_ends && !events(&own).intersects(PollFlags::HUP | PollFlags::ERR) {
             return Err(opened.obstacle("whose other end is outside the tree"));
         }
-        if (has_both_ends || is_named)
-            && let Some(other) = self.outsiders.holder_of(&opened.link_text, &opened.metadata)
-        {
-            return Err(opened.obstacle(format_args!("which {other} has open too")));
+        if has_both_ends || is_named {
+            opened.check_not_held_by(self.outsiders)?;
         }
         let capacity = fcntl_getpipe_size(&own)?;
         let content = if reader.is_some() { copy_of_pipe(&own, capacity)? } else { Vec::new() };
@@ -165,9 +163,7 @@ impl<'a> Channels<'a> {
     }
 
     fn save_socket_end(&self, end: &Opened) -> Result<SocketEnd, SaveError> {
-        if let Some(other) = self.outsiders.holder_of(&end.link_text, &end.metadata) {
-            return Err(end.obstacle(format_args!("which {other} has open too")));
-        }
+        end.check_not_held_by(self.outsiders)?;
         let own = duplicate(end)?;
         let has_timeout =
             |direction| sockopt::socket_timeout(&own, direction).is_ok_and(|timeout| timeout.is_some());

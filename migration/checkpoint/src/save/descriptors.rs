@@ -52,6 +52,12 @@ impl Opened {
         SaveError::obstacle(format!("{}, {clause}", self.link_text.display()))
     }
 
+    /// Fails if a process outside the tree has the same file open.
+    pub(super) fn check_not_held_by(&self, outsiders: &Outsiders) -> Result<(), SaveError> {
+        let holder = outsiders.holder_of(&self.link_text, &self.metadata);
+        holder.map_or(Ok(()), |other| Err(self.obstacle(format_args!("which {other} has open too"))))
+    }
+
     fn link(&self) -> PathBuf {
         format!("/proc/{}/fd/{}", self.pid, self.fd).into()
     }
@@ -273,11 +279,8 @@ impl<'a> DescriptorTables<'a> {
             () => Writes::Anywhere,
         };
         // Such a file is how a test runner or an editor captures a standard stream.
-        if opened.metadata.nlink() == 0
-            && opened.writes()
-            && let Some(other) = self.outsiders.holder_of(&opened.link_text, &opened.metadata)
-        {
-            return Err(opened.obstacle(format_args!("which {other} has open too")));
+        if opened.metadata.nlink() == 0 && opened.writes() {
+            opened.check_not_held_by(self.outsiders)?;
         }
         let mut access = Access::EXISTS;
         access.set(Access::READ_OK, opened.reads() && !is_path);

@@ -1,4 +1,4 @@
-//! Creates or removes one saved file, directory, link or FIFO, in a directory that is checked and held open.
+//! Creates and removes saved files, directories, links and FIFOs, each in a directory that is checked and held open.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, Write};
@@ -12,7 +12,7 @@ use rustix::fs::{
 };
 
 use super::Obstacle;
-use crate::description::{TemporaryEntry, TemporaryItem};
+use crate::description::{SavedPath, TemporaryEntry, TemporaryItem};
 use crate::ownership::{self, is_own};
 use crate::restore::journal_file::JOURNAL_PREFIX;
 
@@ -35,21 +35,50 @@ fn link(file: &PathFd, path: &Path) -> io::Result<()> {
     Ok(rustix::fs::linkat(CWD, file.proc_fd_path(), CWD, path, AtFlags::SYMLINK_FOLLOW)?)
 }
 
+impl TemporaryEntry {
+    /// Creates those of the items that are missing, and adds each to `new_items`.
+    pub(super) fn create_missing<'a>(
+        &self,
+        items: &[&'a TemporaryItem],
+        new_items: &mut Vec<(SavedPath, &'a TemporaryItem)>,
+    ) -> io::Result<()> {
+        for item in items.iter().filter(|item| item.has_plain_path()) {
+            let path = self.path_of(&item.path);
+            match item.create(path.as_path(), self) {
+                Err(error)
+                    if matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound) =>
+                {
+                    if fs::symlink_metadata(path.as_path()).is_ok_and(|found| !is_own(&found)) {
+                        return Err(Obstacle::Foreign.into());
+                    }
+                    continue;
+                }
+                created => created?,
+            }
+            new_items.push((path.clone(), item));
+            if !item.is_regular_file() {
+                item.finish(path.as_path())?;
+            }
+        }
+        Ok(())
+    }
+}
+
 impl TemporaryItem {
     pub(super) fn has_size(&self, bytes: u64) -> bool {
         self.original.is_some() || self.content.len() as u64 == bytes
     }
 
-    pub(super) fn is_regular_file(&self) -> bool {
+    fn is_regular_file(&self) -> bool {
         FileType::from_raw_mode(self.mode).is_file()
     }
 
-    pub(super) fn has_plain_path(&self) -> bool {
+    fn has_plain_path(&self) -> bool {
         self.path.as_path().components().all(|part| matches!(part, Component::Normal(_)))
     }
 
     /// Creates the item atomically. Unless it is a regular file, it must then be [finished](TemporaryItem::finish).
-    pub(super) fn create(&self, name: &Path, entry: &TemporaryEntry) -> io::Result<()> {
+    fn create(&self, name: &Path, entry: &TemporaryEntry) -> io::Result<()> {
         let place = find(name)?;
         let path = place.proc_fd_path();
         match FileType::from_raw_mode(self.mode) {
@@ -106,7 +135,7 @@ impl TemporaryItem {
     }
 
     /// Gives a new item its attributes. A directory stays writable.
-    pub(super) fn finish(&self, path: &Path) -> io::Result<()> {
+    fn finish(&self, path: &Path) -> io::Result<()> {
         self.restore_extended_attributes(path)?;
         self.restore_attributes(path, if self.is_directory() { 0o700 } else { 0 })
     }
