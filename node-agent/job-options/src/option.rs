@@ -70,7 +70,7 @@ pub enum Form {
     Variables,
 }
 
-/// What an agent reports of a job.
+/// An agent's report of a job.
 #[derive(Clone, Copy, Debug)]
 #[allow(missing_docs, reason = "the types document the fields")]
 pub struct ShownJob<'a> {

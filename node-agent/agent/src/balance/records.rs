@@ -1,4 +1,4 @@
-//! What this node remembers about each family that runs here or has its home here, and about their programs.
+//! This node's records of each family that runs here or has its home here, and of their programs.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;

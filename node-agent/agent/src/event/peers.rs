@@ -1,4 +1,4 @@
-//! What the tasks that dial and serve other agents report.
+//! The results of the tasks that dial and serve other agents.
 
 use std::net::SocketAddr;
 

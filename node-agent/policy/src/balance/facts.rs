@@ -20,14 +20,14 @@ use super::placement::Program;
 use super::profile::PredictedUsage;
 use super::role::Role;
 
-/// What a node knows about one process or family.
+/// A node's knowledge of one process or family.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub enum Facts<'a> {
-    /// It runs on this node, which is its home or its guest.
+    /// The process runs on this node, which is its home or its guest.
     Here(&'a Resident, &'a Surroundings),
     /// This node is its home, and it runs at a guest.
     Away(&'a AwayFamily, &'a Surroundings),
-    /// It has just started at home, and a family of its run could adopt it.
+    /// The process has just started at home, and a family of its run could adopt it.
     Young(&'a YoungProcess),
     /// Its migration has been requested already, by an eviction or by the node on which it runs.
     Requested {
@@ -46,23 +46,23 @@ pub enum Restraint {
     Unmanaged,
     /// The process or one of its sharers is pinned.
     Pinned,
-    /// It is a task whose memory is reserved at a guest, and migrates only with that reservation.
+    /// The process is a task whose memory is reserved at a guest, and migrates only with that reservation.
     MemoryReserved,
     /// Another migration of it has been requested or is in progress.
     Migrating,
     /// Its last request has been refused a moment ago.
     BackingOff,
-    /// It has recently come home by itself.
+    /// The process has recently come home by itself.
     CoolingDown,
-    /// It is an adopted process or a family that adopts, whose load is balanced by the choice of slots.
+    /// The process is adopted, or is in a family that adopts, whose load is balanced by the choice of slots.
     PlacedByAdoption,
     /// Its shared memory has not been inspected yet.
     Uninspected,
-    /// It might take along sharers whose load still counts as staying.
+    /// The process might take along sharers whose load still counts as staying.
     UnlistedSharers,
-    /// It is `homing run` itself, which registers before it executes the program.
+    /// The process is `homing run` itself, which registers before it executes the program.
     NotExecuted,
-    /// It is confined, and would run unrestricted at home.
+    /// The process is confined, and would run unrestricted at home.
     Confined,
     /// Its home is drained or does not balance, and so could not send it away again.
     HomeClosed,
@@ -117,7 +117,7 @@ pub struct Resident {
     pub at_home: Option<AtHome>,
 }
 
-/// What only its home knows about a process that runs there.
+/// The facts about a process at home that only its home has.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AtHome {
@@ -135,17 +135,17 @@ pub struct AtHome {
     pub predicted: Option<PredictedUsage>,
     /// The rest of its probation, if its own migration or those of its program have not paid.
     pub probation: Option<Probation>,
-    /// What would become of its shared memory.
+    /// The treatment of its shared memory if it leaves.
     pub shared_memory: SharedMemory,
 }
 
-/// What becomes of the writable shared memory of a process that leaves home.
+/// The treatment of the writable shared memory of a process that leaves home.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub enum SharedMemory {
-    /// It has none, or takes it along with all its sharers.
+    /// The process has no shared memory, or takes it along with all its sharers.
     #[default]
     Portable,
-    /// It has none yet, but may open that of a pool in its run.
+    /// The process has no shared memory yet, but may open that of a pool in its run.
     Expected,
     /// The memory stays at home. The trips of other sharers take this fraction of each second for its busiest object.
     StaysHome(f64),

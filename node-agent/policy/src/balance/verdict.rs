@@ -30,27 +30,27 @@ pub enum Verdict {
 pub enum StayReason {
     /// Its own migration, or those of its program, have cost home too much.
     Probation(Probation),
-    /// It starts or serves other processes.
+    /// The process starts or serves other processes.
     Coordinator,
-    /// It computes too little to gain anywhere.
+    /// The process computes too little to gain anywhere.
     Idle,
-    /// It is still loading its libraries.
+    /// The process is still loading its libraries.
     Loading,
-    /// It is not expected to run long enough to repay its migration or adoption.
+    /// The process is not expected to run long enough to repay its migration or adoption.
     TooShort,
-    /// It would gain too little, and makes many calls.
+    /// The process would gain too little, and makes many calls.
     ManyCalls,
-    /// It would gain too little, because it overloads its node alone and cannot be split.
+    /// The process would gain too little, because it overloads its node alone and cannot be split.
     TooWide,
-    /// It is a pool's worker whose tasks have not begun, so that their length is unknown.
+    /// The process is a pool's worker whose tasks have not begun, so that their length is unknown.
     StartingWorker,
-    /// It would spend too much of its time on trips to its shared memory.
+    /// The process would spend too much of its time on trips to its shared memory.
     ShortTasks,
     /// The trips of its sharers already keep its shared memory busy.
     BusyMemory,
     /// Its shared memory must stay at home for a sharer that is away.
     SharerAway,
-    /// It has migrated, or repeatedly failed to, too recently.
+    /// The process has migrated, or repeatedly failed to, too recently.
     RecentMigration,
     /// Its program is not a series of short tasks, or their adoption is paused.
     NotAdoptable,
@@ -58,14 +58,14 @@ pub enum StayReason {
     HomeIsFull,
     /// No node is better by enough.
     NoGain,
-    /// It would migrate, but must not.
+    /// The process would migrate, but must not.
     Restrained(Restraint),
 }
 
 /// Why a family comes home.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum ReturnReason {
-    /// It costs its home more than it computes.
+    /// The family costs its home more than it computes.
     Costly(AwayCost),
     /// Several of its processes overload their guest, and they can spread only from home.
     Crowded {
