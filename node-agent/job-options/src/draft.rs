@@ -55,6 +55,7 @@ impl Draft {
     pub fn with(mut self, settings: &[Setting]) -> Draft {
         settings.iter().filter_map(|setting| setting.option.list).for_each(|list| list(&mut self).clear());
         for Setting { option, value, action } in settings {
+            option.withdraw.iter().for_each(|withdraw| withdraw(&mut self));
             action(&mut self);
             self.warnings
                 .insert(option.canonical_name(), option.warning.and_then(|warn| warn(value.to_str()?)));

@@ -43,6 +43,7 @@ pub struct JobOption {
     pub(crate) choices: Vec<PossibleValue>,
     pub(crate) synonym_of: Option<&'static str>,
     pub(crate) list: Option<fn(&mut Draft) -> &mut Vec<String>>,
+    pub(crate) withdraw: Option<fn(&mut Draft)>,
     pub(crate) warning: Option<fn(&str) -> Option<String>>,
     parser: Option<Parser<Action>>,
     file_check: Option<Parser<()>>,
@@ -140,6 +141,11 @@ impl JobOption {
     /// Makes it another name for a setting, so that one input cannot have both.
     pub(crate) fn synonym_of(self, name: &'static str) -> Self {
         Self { synonym_of: Some(name), ..self }
+    }
+
+    /// Makes the flag withdraw a request that only Slurm's options can make, and that would contradict it.
+    pub(crate) fn overrides(self, withdraw: fn(&mut Draft)) -> Self {
+        Self { withdraw: Some(withdraw), ..self }
     }
 
     pub(crate) fn warns(self, warning: fn(&str) -> Option<String>) -> Self {

@@ -46,6 +46,7 @@ pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
         slurm_only("qos").slurm("qos:q=", |_, _| Ok(())).read_from("SBATCH_QOS").echoed_in("SLURM_JOB_QOS");
         /// Number of cores that each task keeps busy, or 0 if it mostly waits; passed to it in HOMING_CPUS [default: 1]
         flag("cpus N", Amount, str::parse, |job, cpus| job.cpus = Some(cpus)).short('c')
+            .overrides(|job| job.slurm.is_exclusive = false)
             .slurm("cpus-per-task:c=", |job, given| given.count().map(|n| job.slurm.cpus_per_task = Some(n)))
             .slurm("cpus-per-gpu=", |job, given| given.count().map(|n| job.slurm.cpus_per_gpu = Some(n)))
             .echoed_in("SLURM_CPUS_PER_GPU")
@@ -130,6 +131,7 @@ pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
         flag("home NODE|any", Text, values::parse_node, set_home).checked_in_files(parse_node_name);
         /// Run the job only on these nodes
         list("node NODE", values::parse_valid_node, |job| &mut job.nodes)
+            .overrides(withdraw_partition)
             .checked_in_files(parse_node_name)
             .slurm("nodelist:w=", |job, given| slurm::nodes(given).map(|nodes| job.nodes = nodes))
             .shown(|job| Some(job.request?.nodes.join(",")));
@@ -140,6 +142,7 @@ pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
             .shown(|job| Some(job.request?.not_nodes.join(",")));
         /// Run the job only on nodes that have these labels
         list("label LABEL", str::parse, |job| &mut job.spec.options.labels)
+            .overrides(withdraw_partition)
             .slurm("constraint:C=", slurm::constraint).read_from("SBATCH_CONSTRAINT");
         slurm_only("partition")
             .slurm("partition:p=", |job, given| given.any_text().map(|p| job.spec.options.partition = p))
@@ -211,6 +214,11 @@ fn parse_priority(text: &str) -> Result<u8, values::ValueError> {
 
 fn set_home(job: &mut Draft, name: String) {
     (job.has_home, job.spec.home) = (true, if name == "any" { Home::Any } else { Home::Node(name) });
+}
+
+fn withdraw_partition(job: &mut Draft) {
+    job.spec.options.partition = None;
+    job.slurm.echoed.remove("SLURM_JOB_PARTITION");
 }
 
 fn request_devices(job: &mut Draft, (name, count): (String, u32)) {

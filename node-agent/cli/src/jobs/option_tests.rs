@@ -114,6 +114,16 @@ fn each_of_slurms_spellings_does_what_its_flag_does() {
     }
 }
 
+#[test]
+fn flags_override_a_partition_and_a_whole_node() {
+    let requests = |flags| {
+        let (job, is_exclusive) = with_sbatch("-p big --exclusive", flags).unwrap();
+        (job.spec.options.partition.is_some(), is_exclusive)
+    };
+    let expected = [(true, true), (true, false), (false, true), (false, true)];
+    assert_eq!(["", "--cpus 2", "--node n2", "--label far"].map(requests), expected);
+}
+
 /// A test cannot change its own environment, so this one runs itself again for each variable.
 #[test]
 fn each_input_variable_does_what_its_option_does() {

@@ -67,7 +67,9 @@ pub(super) fn read(args: &mut SubmitArgs, current_dir: &Path) -> Result<Submissi
     let mut job = complete(Draft::default());
     if args.sbatch {
         let request = Request::read(text.as_deref().unwrap_or_default());
-        let mut request = request.map_err(|failure| invalid_file(name, &failure.what))?;
+        let mut request = request.map_err(|failure| {
+            invalid_file(name, &failure.what).with_advice("fix that line of the file, or that variable")
+        })?;
         sbatch::adapt(&mut request, &job.spec, name);
         warnings.extend(request.warnings().iter().map(|text| format!("{}: {text}", name.display())));
         job = complete(request.job);

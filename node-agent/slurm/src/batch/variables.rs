@@ -52,7 +52,7 @@ impl<'a> Allocation<'a> {
             ("SLURM_CPUS_PER_TASK", self.cpus_per_task),
             ("SLURM_NTASKS", self.tasks),
             ("SLURM_NPROCS", self.tasks),
-            ("SLURM_GPUS_ON_NODE", self.job.resources().remove(GPU_RESOURCE).filter(|count| *count > 0)),
+            ("SLURM_GPUS_ON_NODE", self.job.resources().remove(GPU_RESOURCE)),
             ("SLURM_ARRAY_TASK_COUNT", of_array(TaskArray::task_count)),
             ("SLURM_ARRAY_TASK_MIN", of_array(TaskArray::first)),
             ("SLURM_ARRAY_TASK_MAX", of_array(|array| array.indices().last().unwrap_or_default())),

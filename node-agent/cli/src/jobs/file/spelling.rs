@@ -93,7 +93,10 @@ fn as_amount(text: &str, value: &Value<'_>) -> Result<String, JobFileError> {
 }
 
 fn as_number(value: &Value<'_>) -> Option<u64> {
-    value.get_ref().as_integer().and_then(|number| u64::from_str_radix(number.as_str(), number.radix()).ok())
+    value
+        .get_ref()
+        .as_integer()
+        .and_then(|number| i128::from_str_radix(number.as_str(), number.radix()).ok()?.try_into().ok())
 }
 
 fn invalid<T>(text: &str, place: &Spanned<T>, message: impl ToString) -> JobFileError {
