@@ -164,14 +164,16 @@ pub(super) fn renamed() {
         let (name, results) = (format!("renamed-{index}"), format!("shm/{shared}/old/results"));
         let shell = Shell::on_disk(&lab, &name);
         run_as(owner, &shell, &format!("mkdir -p -m {mode} /dev/shm/{shared}"));
-        if shared.ends_with("mount") {
-            lab.node(1).run(&["mount", "-t", "tmpfs", "none", &format!("/dev/shm/{shared}")]).unwrap();
-        }
         shell.run(&format!("mkdir -p /dev/{results}"));
         wait_until_aged(&shell, &format!("/dev/{results}"));
         let other = suspend(User::Worker, &shell, "other", "echo 1 >/tmp/other; PAUSE; cat /tmp/other");
         let script = format!("echo 2 >/tmp/part; PAUSE; cd /; cat d?v/{results}/whole || echo none");
         let id = suspend(User::Worker, &shell, "job", &script);
+        // With the user's files in it at the suspension, a mount would hold both jobs.
+        if shared.ends_with("mount") {
+            lab.node(1).run(&["mount", "-t", "tmpfs", "none", &format!("/dev/shm/{shared}")]).unwrap();
+            shell.run(&format!("mkdir -p /dev/{results}"));
+        }
         shell.run(&format!("mv /tmp/part /dev/{results}/whole"));
         shut_down(&lab);
         reboot(&mut lab);
@@ -189,21 +191,33 @@ pub(super) fn renamed() {
     }
 }
 
-/// A job has a file in a directory that is not its user's, and that a script creates at each boot.
+/// Jobs have files in directories that are not their user's, and that a script creates at each boot.
 pub(super) fn in_a_recreated_directory() {
     let mut lab = cluster(1, NO_BALANCING);
-    let create = |lab: &Lab| _ = lab.node(1).run(&["mkdir", "-p", "-m", "1777", "/tmp/site/all"]).unwrap();
+    let script =
+        "cd /tmp; mkdir -pm 1777 site/all site/mount; mkdir -m 1733 box; mount -t tmpfs none site/mount";
+    let create = |lab: &Lab| _ = lab.node(1).run(&["sh", "-ec", script]).unwrap();
     create(&lab);
     let shell = Shell::on_disk(&lab, "recreated");
-    wait_until_aged(&shell, "/tmp/site/all");
-    let id = suspend(User::Worker, &shell, "job", "f=/tmp/site/all/part; echo 1 >$f; PAUSE; cat $f");
+    wait_until_aged(&shell, "/tmp/site");
+    let jobs = ["site/all", "box", "site/mount"].map(|name| {
+        let script = format!("echo 1 >/tmp/{name}/part; PAUSE; cat /tmp/{name}/part");
+        (name, suspend(User::Worker, &shell, &name.replace('/', "-"), &script))
+    });
     shut_down(&lab);
     reboot_with(&mut lab, create);
     let shell = Shell::on_disk(&lab, "recreated");
     shell.stop();
-    assert_fails(&shell, &format!("homing resume {id}"), 6, "/tmp/site/all (it is another user's directory");
-    shell.run("sh -c 'echo 1 >/tmp/site/all/part'");
-    assert_eq!(finish(User::Worker, &shell, &id), "1");
+    for (name, id) in jobs {
+        let why = if name == "site/mount" {
+            "/part (it is gone, and was on a file system"
+        } else {
+            " (it was another user's directory"
+        };
+        assert_fails(&shell, &format!("homing resume {id}"), 6, &format!("/tmp/{name}{why}"));
+        shell.run(&format!("sh -c 'echo 1 >/tmp/{name}/part'"));
+        assert_eq!(finish(User::Worker, &shell, &id), "1");
+    }
 }
 
 /// A name that one user has released, and another has taken, goes to the latter after a power cut.

@@ -46,6 +46,9 @@ pub struct Description {
     /// The temporary entries of other users that the tree has used, with their owners. A restore cannot create them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) foreign_temporary: BTreeMap<SavedPath, u32>,
+    /// Those of them that are directories whose files are no entries themselves. Nothing can stand in for one.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) foreign_directories: BTreeSet<SavedPath>,
     /// The temporary entries that root has noted to have existed in this boot. They are not in the file.
     #[serde(skip)]
     pub(crate) existed_temporary: BTreeSet<SavedPath>,
@@ -334,6 +337,8 @@ pub(crate) enum Omission {
     Unreadable,
     /// The tree had not used the entry, which has changed since. Only an update has such entries.
     Later,
+    /// The entry is on a file system where the agent does not record its use.
+    Unrecorded,
 }
 
 impl Omission {
@@ -382,6 +387,7 @@ impl TemporaryEntry {
             Omission::TooLarge => "too large to be saved",
             Omission::Unreadable => "partly unreadable",
             Omission::Later => "created or changed during the suspension",
+            Omission::Unrecorded => "on a file system whose files are not saved",
         };
         self.items.is_empty().then_some(why)
     }

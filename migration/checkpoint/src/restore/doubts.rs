@@ -27,9 +27,9 @@ pub enum GuessedFiles<'a> {
 pub(super) enum Obstacle {
     #[error("it now belongs to another user")]
     Foreign,
-    #[error("it is another user's directory, and has been created again without the files that it had")]
+    #[error("it was another user's directory, and has been created again without the files that it had")]
     Emptied,
-    #[error("it could not be searched for a file that was moved or written during the suspension")]
+    #[error("it could not be searched for files that the program may need")]
     Unsearched,
     #[error("its directory is gone")]
     NoDirectory,

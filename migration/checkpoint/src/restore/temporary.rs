@@ -23,7 +23,6 @@ use super::RestoreError;
 use super::doubts::Obstacle;
 use super::files::file_error;
 use super::journal_file::{find_journal, open_journal};
-use crate::TEMPORARY_DIRECTORIES;
 use crate::description::{
     Boot, Description, Guess, Omission, Origin, SavedPath, TemporaryEntry, TemporaryItem,
 };
@@ -294,18 +293,18 @@ impl Journal {
     fn find_foreign(&mut self, tree: &Description) -> Lacking {
         let (is_this_boot, mut lacking) = (tree.origin.is_this_boot(), Vec::new());
         for (path, owner) in &tree.foreign_temporary {
+            let is_emptied = |found: &fs::Metadata| {
+                !is_this_boot && tree.foreign_directories.contains(path) && !is_from_an_earlier_boot(found)
+            };
             match fs::symlink_metadata(path.as_path()) {
                 Ok(found) if found.uid() == *owner => {
                     self.guesses.insert((tree.origin.started_unix_ms, path.clone()));
-                    // The files in root's directories at the top are entries themselves.
-                    let is_top = |parent: &Path| TEMPORARY_DIRECTORIES.map(Path::new).contains(&parent);
-                    let has_entries = *owner == 0 && path.as_path().parent().is_some_and(is_top);
-                    if !is_this_boot && found.is_dir() && !has_entries && !is_from_an_earlier_boot(&found) {
-                        lacking.push((path.clone(), Obstacle::Emptied));
-                    }
+                    lacking.extend(is_emptied(&found).then(|| (path.clone(), Obstacle::Emptied)));
                 }
                 _ if is_this_boot => {}
-                Ok(found) if is_own(&found) => {}
+                Ok(found) if is_own(&found) => {
+                    lacking.extend(is_emptied(&found).then(|| (path.clone(), Obstacle::Emptied)))
+                }
                 Ok(_) => lacking.push((path.clone(), Obstacle::Foreign)),
                 Err(_) => lacking.push((path.clone(), Obstacle::Gone("another user's"))),
             }
@@ -467,8 +466,9 @@ impl Journal {
 
     /// Returns whether the entry is not the one that the checkpoint has seen. Fails if it then cannot be restored.
     fn is_lost(&self, entry: &TemporaryEntry, origin: &Origin) -> Result<bool, Obstacle> {
+        let is_found_by_search = matches!(entry.omission, Omission::Later | Omission::Unrecorded);
         // No file may stand in for this name, or another user could renew the hold with one.
-        if entry.omission == Omission::Later && entry.path.as_path().ends_with("*") {
+        if is_found_by_search && entry.path.as_path().ends_with("*") {
             return Err(Obstacle::Unsearched);
         }
         match (fs::symlink_metadata(entry.path.as_path()), entry.omission()) {
@@ -478,7 +478,7 @@ impl Journal {
             (Err(_), None) if entry.has_directory() => Ok(true),
             (Err(_), None) => Err(Obstacle::NoDirectory),
             // A login may have created it again, or another job a part of it.
-            (Ok(found), Some(why)) if entry.omission == Omission::Later => {
+            (Ok(found), Some(why)) if is_found_by_search => {
                 let is_whole = self.whole.contains(&entry.path) || is_from_an_earlier_boot(&found);
                 if is_whole { Ok(false) } else { Err(Obstacle::Gone(why)) }
             }

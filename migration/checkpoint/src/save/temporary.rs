@@ -74,7 +74,18 @@ impl<'a> Candidates<'a> {
     pub(super) fn describe(&self, tree: &mut Description, recorded: &TemporaryUse, history: History) {
         let earlier = earlier_restores(self.root, &tree.origin);
         tree.temporary = self.save(tree, recorded, history, &earlier);
-        tree.foreign_temporary = foreign::find(self.root, recorded, &self.named, &earlier.guesses);
+        let is_decided = |path: &Path| {
+            self.directories.iter().any(|directory| path.parent() == Some(&directory.path))
+                || tree.temporary.iter().any(|entry| path.starts_with(entry.path.as_path()))
+        };
+        let unrecorded =
+            later::on_mounts().into_iter().filter(|entry| !is_decided(entry.path.as_path())).collect_vec();
+        tree.temporary.extend(unrecorded);
+        let mut found = foreign::find(self.root, recorded, &self.named, &earlier.guesses);
+        found.extend(foreign::find_drop_boxes(self.root));
+        tree.foreign_temporary = found.iter().map(|(path, entry)| (path.clone(), entry.owner)).collect();
+        tree.foreign_directories =
+            found.into_iter().filter_map(|(path, entry)| entry.has_files.then_some(path)).collect();
     }
 
     /// Reads the entries that the tree has used, as far as the limits allow.

@@ -88,14 +88,22 @@ fn is_end(rest: &[u8]) -> bool {
     matches!(rest, [] | [b'\0' | b'\n', ..])
 }
 
-/// Returns the entries of other users below `root` on which the tree depends, with their owners. `earlier` includes those of its
+/// An entry of another user.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ForeignEntry {
+    pub(super) owner: u32,
+    /// Whether it is a directory whose files are no entries themselves.
+    pub(super) has_files: bool,
+}
+
+/// Returns the entries of other users below `root` on which the tree depends. `earlier` includes those of its
 /// last checkpoint.
 pub(super) fn find(
     root: &PathFd,
     recorded: &TemporaryUse,
     named: &NamedPaths,
     earlier: &BTreeSet<SavedPath>,
-) -> BTreeMap<SavedPath, u32> {
+) -> BTreeMap<SavedPath, ForeignEntry> {
     let visits: HashMap<FileId, EntryUse> =
         recorded.iter().copied().filter(|(_, it)| it.is_foreign).collect();
     let visit = |file: &PathFd| FileId::of_link(file.proc_fd_path()).and_then(|id| visits.get(&id));
@@ -117,7 +125,8 @@ pub(super) fn find(
                 let is_named = (has_gap || visit.is_some()) && named.contains(path.as_path(), naming);
                 let is_used = !has_entries && visit.is_some_and(|it| it.is_used);
                 if is_used || earlier.contains(&path) || is_named && is_accessible(&file) {
-                    found.insert(path, file.metadata().uid());
+                    let has_files = file.metadata().is_dir() && !has_entries;
+                    found.insert(path, ForeignEntry { owner: file.metadata().uid(), has_files });
                 }
             }
         };
@@ -127,9 +136,26 @@ pub(super) fn find(
     found
 }
 
+/// Returns root's directories in which the user can have files, but cannot list them.
+pub(super) fn find_drop_boxes(root: &PathFd) -> BTreeMap<SavedPath, ForeignEntry> {
+    let mut found = BTreeMap::new();
+    for top_path in TEMPORARY_DIRECTORIES.map(Path::new) {
+        let Ok(top) = root.open_in_root(top_path) else { continue };
+        let boxes = roots_directories(&top)
+            .filter(|(_, it)| is_allowed(it, Access::WRITE_OK) && !is_allowed(it, Access::READ_OK));
+        found.extend(
+            boxes.map(|(name, _)| (top_path.join(name).into(), ForeignEntry { owner: 0, has_files: true })),
+        );
+    }
+    found
+}
+
 fn is_accessible(file: &PathFd) -> bool {
-    let is_allowed = |access| accessat(CWD, file.proc_fd_path(), access, AtFlags::EACCESS).is_ok();
-    [Access::READ_OK, Access::WRITE_OK, Access::EXEC_OK].into_iter().any(is_allowed)
+    [Access::READ_OK, Access::WRITE_OK, Access::EXEC_OK].into_iter().any(|access| is_allowed(file, access))
+}
+
+pub(super) fn is_allowed(file: &PathFd, access: Access) -> bool {
+    accessat(CWD, file.proc_fd_path(), access, AtFlags::EACCESS).is_ok()
 }
 
 /// The bytes that start a variable, a wildcard or a field of a format.

@@ -1,18 +1,25 @@
-//! Lists the other entries that have appeared or changed while a tree was suspended, if it may depend on them.
+//! Lists the entries on which a tree may depend without a record of that, such as those that have changed while it was suspended.
 //!
 //! The program that has released the tree's lock may have left its result in a new file, or renamed one. They are not saved, because
 //! they may as well be the locks of programs that the shutdown has killed. The restore asks before it does without them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::fs::Metadata;
 use std::io::ErrorKind;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use machine::procfs::{MountLine, mount_table};
 use machine::user_files::PathFd;
-use rustix::fs::{Access, AtFlags, CWD, FileType, accessat};
+use rustix::fs::{Access, FileType};
 
 use super::files::{self, LISTED_ENTRIES_MAX, entry_names, has_changed_since};
+use super::foreign::is_allowed;
 use super::update::present_items;
+use crate::TEMPORARY_DIRECTORIES;
 use crate::description::{Description, Omission, SavedPath, TemporaryEntry};
 use crate::ownership::is_own;
 
@@ -36,6 +43,23 @@ pub(in crate::save) fn list<'a>(
     search.found.into_iter().map(later).collect()
 }
 
+/// Returns the user's entries on the other users' file systems below the temporary directories, where no use is recorded.
+pub(super) fn on_mounts() -> Vec<TemporaryEntry> {
+    let deadline = Instant::now() + MOUNT_SEARCH_TIME_MAX;
+    let mut search = Search { since_unix_ms: 0, deadline, known: BTreeSet::new(), found: BTreeSet::new() };
+    for mount in MountLine::all(&mount_table("self").unwrap_or_default()) {
+        let path = PathBuf::from(OsString::from_vec(mount.unescaped_mount_point()));
+        let is_below = path
+            .parent()
+            .is_some_and(|parent| TEMPORARY_DIRECTORIES.iter().any(|top| parent.starts_with(top)));
+        if is_below && path.metadata().is_ok_and(|found| found.is_dir() && !is_own(&found)) {
+            search.add_all_below(&path);
+        }
+    }
+    let entry = |path| TemporaryEntry { omission: Omission::Unrecorded, ..TemporaryEntry::guessed(path) };
+    search.found.into_iter().map(entry).collect()
+}
+
 struct Search<'a> {
     since_unix_ms: u64,
     deadline: Instant,
@@ -48,8 +72,9 @@ impl Search<'_> {
     /// Adds the user's entries in a temporary directory, and in each directory below it that is not the user's.
     fn add_all_below(&mut self, top: &Path) {
         let Ok(opened) = PathFd::locate(top) else { return };
-        let (mut remaining, mut room) = (vec![PathBuf::from(".")], SEARCHED_FILES_MAX);
-        while let Some(relative) = remaining.pop() {
+        let (mut remaining, mut room) =
+            (vec![(PathBuf::from("."), opened.metadata().ino())], SEARCHED_FILES_MAX);
+        while let Some((relative, inode)) = remaining.pop() {
             let path: PathBuf = top.join(&relative).components().collect();
             if path.as_os_str().len() > PATH_BYTES_MAX
                 || self.found.len() > LATER_ENTRIES_MAX
@@ -58,17 +83,17 @@ impl Search<'_> {
                 return self.add_rest(top);
             }
             let directory = match opened.open_beneath(&relative) {
-                Ok(directory) => directory,
+                Ok(directory) if directory.metadata().ino() == inode => directory,
                 Err(error) if error.kind() == ErrorKind::PermissionDenied => continue,
                 // It may have been renamed.
-                Err(_) => {
+                _ => {
                     self.add_rest(&path);
                     continue;
                 }
             };
             let Ok(listing) = files::list(&directory) else {
                 // The user may know names in it.
-                if is_searchable(&directory) {
+                if is_allowed(&directory, Access::EXEC_OK) {
                     self.add_rest(&path);
                 }
                 continue;
@@ -77,10 +102,20 @@ impl Search<'_> {
                 let Some(rest) = room.checked_sub(1) else { return self.add_rest(top) };
                 room = rest;
                 let is_directory = FileType::from_raw_mode(file.st_mode).is_dir();
-                remaining.extend(is_directory.then(|| relative.join(name)));
+                remaining.extend(is_directory.then(|| (relative.join(name), file.st_ino)));
             }
             if path == top || !is_own(directory.metadata()) {
                 self.add_entries(&path, &directory);
+            }
+            // A listing can miss a name that is renamed meanwhile.
+            let changed = |file: &Metadata| (file.ctime(), file.ctime_nsec());
+            if directory
+                .proc_fd_path()
+                .metadata()
+                .ok()
+                .is_none_or(|now| changed(&now) != changed(directory.metadata()))
+            {
+                self.add_rest(&path);
             }
         }
     }
@@ -98,10 +133,6 @@ impl Search<'_> {
     fn add_rest(&mut self, directory: &Path) {
         self.found.insert(directory.join("*"));
     }
-}
-
-fn is_searchable(directory: &PathFd) -> bool {
-    accessat(CWD, directory.proc_fd_path(), Access::EXEC_OK, AtFlags::EACCESS).is_ok()
 }
 
 /// Returns the modification time of each file that the tree may use, and the paths of such entries that are not saved.
@@ -123,3 +154,6 @@ const SEARCHED_FILES_MAX: usize = 200_000;
 
 /// Bounds the memory for the paths of those.
 const PATH_BYTES_MAX: usize = 1024;
+
+/// The tree is frozen meanwhile.
+const MOUNT_SEARCH_TIME_MAX: Duration = Duration::from_secs(1);
