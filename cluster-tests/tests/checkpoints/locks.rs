@@ -194,13 +194,12 @@ pub(super) fn renamed() {
 /// Jobs have files in directories that are not their user's, and that a script creates at each boot.
 pub(super) fn in_a_recreated_directory() {
     let mut lab = cluster(1, NO_BALANCING);
-    let script =
-        "cd /tmp; mkdir -pm 1777 site/all site/mount; mkdir -m 1733 box; mount -t tmpfs none site/mount";
+    let script = "cd /tmp; mkdir -pm 1777 site/all site/mount; mkdir -m 1733 box; mkdir -m 711 user; mkdir -m 1777 user/7; mount -t tmpfs none site/mount";
     let create = |lab: &Lab| _ = lab.node(1).run(&["sh", "-ec", script]).unwrap();
     create(&lab);
     let shell = Shell::on_disk(&lab, "recreated");
     wait_until_aged(&shell, "/tmp/site");
-    let jobs = ["site/all", "box", "site/mount"].map(|name| {
+    let jobs = ["site/all", "box", "user/7", "site/mount"].map(|name| {
         let script = format!("echo 1 >/tmp/{name}/part; PAUSE; cat /tmp/{name}/part");
         (name, suspend(User::Worker, &shell, &name.replace('/', "-"), &script))
     });
@@ -214,7 +213,12 @@ pub(super) fn in_a_recreated_directory() {
         } else {
             " (it was another user's directory"
         };
-        assert_fails(&shell, &format!("homing resume {id}"), 6, &format!("/tmp/{name}{why}"));
+        assert_fails(
+            &shell,
+            &format!("homing resume {id}"),
+            6,
+            &format!("/tmp/{}{why}", name.trim_end_matches("/7")),
+        );
         shell.run(&format!("sh -c 'echo 1 >/tmp/{name}/part'"));
         assert_eq!(finish(User::Worker, &shell, &id), "1");
     }

@@ -82,7 +82,7 @@ impl<'a> Candidates<'a> {
             later::on_mounts().into_iter().filter(|entry| !is_decided(entry.path.as_path())).collect_vec();
         tree.temporary.extend(unrecorded);
         let mut found = foreign::find(self.root, recorded, &self.named, &earlier.guesses);
-        found.extend(foreign::find_drop_boxes(self.root));
+        found.extend(foreign::find_drop_boxes(self.root, &self.named));
         tree.foreign_temporary = found.iter().map(|(path, entry)| (path.clone(), entry.owner)).collect();
         tree.foreign_directories =
             found.into_iter().filter_map(|(path, entry)| entry.has_files.then_some(path)).collect();

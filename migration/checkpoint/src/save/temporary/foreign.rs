@@ -9,6 +9,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use machine::runs::{EntryUse, FileId, TemporaryUse};
 use machine::user_files::PathFd;
@@ -18,8 +19,8 @@ use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use super::files::{foreign_names, roots_directories};
 use super::mentions::NAME_BYTES_MAX;
-use crate::TEMPORARY_DIRECTORIES;
 use crate::description::SavedPath;
+use crate::{PAM_TMPDIR_NAME, TEMPORARY_DIRECTORIES};
 
 /// The paths in the temporary directories that are strings in a tree's memory. The number of other users' files does not affect them.
 #[derive(Debug, Default)]
@@ -27,6 +28,8 @@ pub(super) struct NamedPaths {
     /// The hashes of the paths, each with a [`Naming`].
     hashes: Mutex<HashSet<u64>>,
     hasher: RandomState,
+    /// Whether a path leads into another user's directory of libpam-tmpdir.
+    has_other_users_tmpdir: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug, Hash)]
@@ -38,6 +41,17 @@ enum Naming {
 impl NamedPaths {
     pub(super) fn search(&self, bytes: &[u8]) {
         let is_text = |byte: &u8| byte.is_ascii_graphic() || byte.is_ascii_whitespace();
+        let parent = format!("/tmp/{PAM_TMPDIR_NAME}/");
+        for found in memmem::find_iter(bytes, &parent) {
+            let rest = &bytes[found + parent.len()..];
+            let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
+            if digits > 0
+                && rest.get(digits) == Some(&b'/')
+                && rest[..digits] != *rustix::process::geteuid().as_raw().to_string().as_bytes()
+            {
+                self.has_other_users_tmpdir.store(true, Ordering::Relaxed);
+            }
+        }
         for directory in TEMPORARY_DIRECTORIES {
             for found in
                 memmem::find_iter(bytes, directory).filter(|at| !bytes[..*at].last().is_some_and(is_text))
@@ -137,12 +151,17 @@ pub(super) fn find(
 }
 
 /// Returns root's directories in which the user can have files, but cannot list them.
-pub(super) fn find_drop_boxes(root: &PathFd) -> BTreeMap<SavedPath, ForeignEntry> {
+pub(super) fn find_drop_boxes(root: &PathFd, named: &NamedPaths) -> BTreeMap<SavedPath, ForeignEntry> {
     let mut found = BTreeMap::new();
     for top_path in TEMPORARY_DIRECTORIES.map(Path::new) {
         let Ok(top) = root.open_in_root(top_path) else { continue };
-        let boxes = roots_directories(&top)
-            .filter(|(_, it)| is_allowed(it, Access::WRITE_OK) && !is_allowed(it, Access::READ_OK));
+        // Every user of libpam-tmpdir can enter its directory, and their own part of it is listed.
+        let may_be_used = |name: &Path| {
+            name != Path::new(PAM_TMPDIR_NAME) || named.has_other_users_tmpdir.load(Ordering::Relaxed)
+        };
+        let boxes = roots_directories(&top).filter(|(name, it)| {
+            may_be_used(name) && is_allowed(it, Access::EXEC_OK) && !is_allowed(it, Access::READ_OK)
+        });
         found.extend(
             boxes.map(|(name, _)| (top_path.join(name).into(), ForeignEntry { owner: 0, has_files: true })),
         );
