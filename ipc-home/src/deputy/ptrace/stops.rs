@@ -18,7 +18,7 @@ use crate::deputy::effects::{Effect, Effects};
 use crate::deputy::threads::{Thread, Threads};
 use crate::deputy::{Policy, Processes, TraceResult};
 
-/// What a stop can involve besides its thread.
+/// The state that a ptrace stop can involve besides its own thread.
 pub(super) struct StopContext<'a> {
     /// The other threads, which join a job control stop.
     pub(super) threads: &'a mut Threads,
@@ -28,7 +28,7 @@ pub(super) struct StopContext<'a> {
     pub(super) policy: &'a Policy,
 }
 
-/// What remains to be done after a stop.
+/// The work that remains for the deputy after a ptrace stop.
 #[expect(clippy::large_enum_variant, reason = "a box would cost every forwarded call an allocation")]
 pub(super) enum StopOutcome {
     /// Nothing. This is the thread's next state.

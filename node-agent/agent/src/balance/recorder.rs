@@ -23,7 +23,7 @@ impl Recorder {
         File::options().write(true).create_new(true).mode(0o600).open(path).map(Recorder)
     }
 
-    /// Of the tunables, only the measured ones are facts.
+    /// Writes one decision. It includes only the tunables that the agent measures, because a replay takes the others from the code.
     pub(super) fn write(
         &self,
         pid: u32,

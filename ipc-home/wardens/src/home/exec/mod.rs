@@ -101,7 +101,7 @@ impl SentProgram {
     }
 }
 
-/// What has become of a program that was in flight.
+/// The outcome of sending a program to the guest.
 pub(super) struct Settled {
     pub(super) pid: LocalPid,
     /// Whether the program runs at the guest, with a deputy at home.
