@@ -200,7 +200,8 @@ pub(super) fn in_a_recreated_directory() {
     let shell = Shell::on_disk(&lab, "recreated");
     wait_until_aged(&shell, "/tmp/site");
     let jobs = ["site/all", "box", "user/7", "site/mount"].map(|name| {
-        let script = format!("echo 1 >/tmp/{name}/part; PAUSE; cat /tmp/{name}/part");
+        // No absolute path shows that the job needs the directory.
+        let script = format!("(cd /tmp; echo 1 >{name}/part); PAUSE; cd /tmp; cat {name}/part");
         (name, suspend(User::Worker, &shell, &name.replace('/', "-"), &script))
     });
     shut_down(&lab);
@@ -221,6 +222,39 @@ pub(super) fn in_a_recreated_directory() {
         );
         shell.run(&format!("sh -c 'echo 1 >/tmp/{name}/part'"));
         assert_eq!(finish(User::Worker, &shell, &id), "1");
+    }
+}
+
+/// FUSE mounts whose server never answers delay no save. Those of the suspension and a later one each hold their job once.
+pub(super) fn beside_a_stalled_mount() {
+    let mut lab = cluster(1, NO_BALANCING);
+    let shell = Shell::on_disk(&lab, "stalled");
+    let mount = "mknod fuse c 10 229; exec 3<>fuse; rm fuse; mkdir $1; \
+        mount -ict fuse -o fd=3,rootmode=40000,user_id=0,group_id=0,allow_other stalled $1; \
+        setsid -f sleep infinity >&- 2>&-";
+    shell.write("mount", &format!("cd /dev; {mount}"));
+    let script =
+        |name| format!("mkdir /tmp/{name}; echo old >/tmp/{name}/state; PAUSE; cat /tmp/{name}/state");
+    let early = suspend(User::Worker, &shell, "early", &script("early"));
+    run_as(User::Root, &shell, "bash -e mount /tmp/remote");
+    let late = suspend(User::Worker, &shell, "late", &script("late"));
+    run_as(User::Root, &shell, "bash -e mount /tmp/late/remote");
+    let resumed = suspend(User::Worker, &shell, "resumed", &script("resumed"));
+    assert_eq!(finish(User::Worker, &shell, &resumed), "old");
+    shell.run("sh -c 'echo new | tee /tmp/early/state /tmp/late/state'");
+    shut_down(&lab);
+    assert!(is_final(&lab, &early) && is_final(&lab, &late));
+    reboot(&mut lab);
+    let shell = Shell::on_disk(&lab, "stalled");
+    shell.stop();
+    for (id, named) in [(early, "/tmp/*"), (late, "/tmp/remote")] {
+        assert_fails(
+            &shell,
+            &format!("homing resume {id}"),
+            6,
+            &format!("{named} (it could not be searched"),
+        );
+        assert_eq!(finish(User::Worker, &shell, &id), "new");
     }
 }
 

@@ -43,12 +43,9 @@ pub struct Description {
     pub(crate) socket_pairs: Vec<SocketPair>,
     pub(crate) open_files: Vec<OpenFile>,
     pub(crate) temporary: Vec<TemporaryEntry>,
-    /// The temporary entries of other users that the tree has used, with their owners. A restore cannot create them.
+    /// The temporary entries that the tree may need, and that a restore cannot create.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) foreign_temporary: BTreeMap<SavedPath, u32>,
-    /// Those of them that are directories whose files are no entries themselves. Nothing can stand in for one.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub(crate) foreign_directories: BTreeSet<SavedPath>,
+    pub(crate) foreign_temporary: BTreeMap<SavedPath, ForeignEntry>,
     /// The temporary entries that root has noted to have existed in this boot. They are not in the file.
     #[serde(skip)]
     pub(crate) existed_temporary: BTreeSet<SavedPath>,
@@ -347,6 +344,19 @@ impl Omission {
     }
 }
 
+/// A temporary entry that a checkpoint can only name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ForeignEntry {
+    /// An entry of another user.
+    Owned {
+        owner: u32,
+        /// Whether it is a directory whose files are no entries themselves. Nothing can stand in for one.
+        has_files: bool,
+    },
+    /// A mount that may wait for a server. Nothing may look at it.
+    RemoteMount,
+}
+
 /// How probably a tree has used an entry, where the agent's record does not show it. A later variant is more probable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Guess {
@@ -474,7 +484,10 @@ impl Description {
         let why = |entry: &TemporaryEntry| {
             entry.omission().or(entry.lacks_listed_files.then_some("only partly saved"))
         };
-        let foreign = self.foreign_temporary.keys().map(|path| (path, "another user's"));
+        let foreign = self.foreign_temporary.iter().map(|(path, entry)| match entry {
+            ForeignEntry::Owned { .. } => (path, "another user's"),
+            ForeignEntry::RemoteMount => (path, "a mount that is not searched"),
+        });
         self.temporary.iter().filter_map(move |entry| Some((&entry.path, why(entry)?))).chain(foreign)
     }
 

@@ -24,7 +24,7 @@ use super::doubts::Obstacle;
 use super::files::file_error;
 use super::journal_file::{find_journal, open_journal};
 use crate::description::{
-    Boot, Description, Guess, Omission, Origin, SavedPath, TemporaryEntry, TemporaryItem,
+    Boot, Description, ForeignEntry, Guess, Omission, Origin, SavedPath, TemporaryEntry, TemporaryItem,
 };
 use crate::file::{CheckpointFile, overwrite};
 use crate::fingerprint::modified;
@@ -292,12 +292,15 @@ impl Journal {
     /// Notes the entries of other users that the tree has used, and returns those that a reboot has taken away.
     fn find_foreign(&mut self, tree: &Description) -> Lacking {
         let (is_this_boot, mut lacking) = (tree.origin.is_this_boot(), Vec::new());
-        for (path, owner) in &tree.foreign_temporary {
-            let is_emptied = |found: &fs::Metadata| {
-                !is_this_boot && tree.foreign_directories.contains(path) && !is_from_an_earlier_boot(found)
+        for (path, entry) in &tree.foreign_temporary {
+            let ForeignEntry::Owned { owner, has_files } = *entry else {
+                lacking.extend((!is_this_boot).then(|| (path.clone(), Obstacle::Unsearched)));
+                continue;
             };
+            let is_emptied =
+                |found: &fs::Metadata| !is_this_boot && has_files && !is_from_an_earlier_boot(found);
             match fs::symlink_metadata(path.as_path()) {
-                Ok(found) if found.uid() == *owner => {
+                Ok(found) if found.uid() == owner => {
                     self.guesses.insert((tree.origin.started_unix_ms, path.clone()));
                     lacking.extend(is_emptied(&found).then(|| (path.clone(), Obstacle::Emptied)));
                 }

@@ -116,7 +116,7 @@ pub fn write_update(
     let tree = read_as_user(checkpoint, output, existed, user)?.description;
     output.set_len(0)?;
     let mut entries = update::read_again(&tree)?;
-    entries.extend(later::list(&tree, &entries, TEMPORARY_DIRECTORIES.map(Path::new), search_deadline));
+    entries.extend(later::list(&tree, &entries, &TEMPORARY_DIRECTORIES.map(Path::new), search_deadline));
     if !update::are_same(&entries, &tree.temporary) {
         file::finish(output, 0, &file::encode(&entries).ok_or(io::ErrorKind::FileTooLarge)?)?;
     }

@@ -13,7 +13,9 @@ use machine::user_files::PathFd;
 use rustix::fs::OFlags;
 
 use crate::TEMPORARY_DIRECTORIES;
-use crate::description::{Description, Guess, Object, Omission, Process, SavedPath, TemporaryEntry};
+use crate::description::{
+    Description, ForeignEntry, Guess, Object, Omission, Process, SavedPath, TemporaryEntry,
+};
 use crate::restore::{EarlierRestores, earlier_restores};
 use evidence::Evidence;
 pub(super) use evidence::History;
@@ -24,12 +26,14 @@ use files::{
 };
 use foreign::NamedPaths;
 use mentions::{Mention, Mentions, Source};
+use mounts::Mounts;
 
 mod evidence;
 mod files;
 mod foreign;
 pub(super) mod later;
 mod mentions;
+mod mounts;
 pub(super) mod update;
 pub(super) mod writers;
 
@@ -78,14 +82,16 @@ impl<'a> Candidates<'a> {
             self.directories.iter().any(|directory| path.parent() == Some(&directory.path))
                 || tree.temporary.iter().any(|entry| path.starts_with(entry.path.as_path()))
         };
-        let unrecorded =
-            later::on_mounts().into_iter().filter(|entry| !is_decided(entry.path.as_path())).collect_vec();
+        let mounts = Mounts::below(&TEMPORARY_DIRECTORIES.map(Path::new));
+        let unrecorded = later::on_mounts(&mounts.local)
+            .into_iter()
+            .filter(|entry| !is_decided(entry.path.as_path()))
+            .collect_vec();
         tree.temporary.extend(unrecorded);
-        let mut found = foreign::find(self.root, recorded, &self.named, &earlier.guesses);
-        found.extend(foreign::find_drop_boxes(self.root, &self.named));
-        tree.foreign_temporary = found.iter().map(|(path, entry)| (path.clone(), entry.owner)).collect();
-        tree.foreign_directories =
-            found.into_iter().filter_map(|(path, entry)| entry.has_files.then_some(path)).collect();
+        tree.foreign_temporary = foreign::find(self.root, recorded, &self.named, &earlier.guesses);
+        tree.foreign_temporary.extend(foreign::find_drop_boxes(self.root));
+        tree.foreign_temporary
+            .extend(mounts.remote.into_iter().map(|path| (path.into(), ForeignEntry::RemoteMount)));
     }
 
     /// Reads the entries that the tree has used, as far as the limits allow.

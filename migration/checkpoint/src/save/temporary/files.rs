@@ -13,10 +13,10 @@ use std::time::UNIX_EPOCH;
 use itertools::Itertools;
 use machine::user_files::PathFd;
 use rustix::fs::{
-    AtFlags, Dir, FileType, OFlags, Stat, StatVfsMountFlags, fstatvfs, getxattr, listxattr, listxattr_query,
-    statat,
+    Dir, FileType, OFlags, StatVfsMountFlags, Statx, fstatvfs, getxattr, listxattr, listxattr_query,
 };
 
+use super::mounts::local_attributes;
 use crate::description::{SavedPath, TemporaryEntry, TemporaryItem};
 use crate::ownership::{group_of, is_own};
 use crate::restore::JOURNAL_PREFIX;
@@ -183,20 +183,20 @@ pub(super) fn has_foreign_files(top: &PathFd, name: &OsStr) -> bool {
 
 fn names_by_owner(directory: &PathFd, are_own: bool) -> io::Result<impl Iterator<Item = OsString> + use<>> {
     let user = rustix::process::geteuid().as_raw();
-    let files = list(directory)?.filter(move |(_, found)| (found.st_uid == user) == are_own);
+    let files = list(directory)?.filter(move |(_, found)| (found.stx_uid == user) == are_own);
     Ok(files.map(|(name, _)| name))
 }
 
-/// Iterates over the names and attributes of the files in a directory.
-pub(super) fn list(directory: &PathFd) -> io::Result<impl Iterator<Item = (OsString, Stat)> + use<>> {
+/// Iterates over the names and attributes of the files in a directory, without remote mounts.
+pub(super) fn list(directory: &PathFd) -> io::Result<impl Iterator<Item = (OsString, Statx)> + use<>> {
     // This listing must not count as a use. Only the owner may ask for that.
     let unseen = if is_own(directory.metadata()) { OFlags::NOATIME } else { OFlags::empty() };
     let opened = directory.reopen(OFlags::RDONLY | OFlags::DIRECTORY | unseen)?;
     let entries = Dir::new(opened.try_clone()?)?.map_while(Result::ok);
     let names = entries.map(|entry| OsString::from_vec(entry.file_name().to_bytes().into()));
-    Ok(names.filter(|name| name != "." && name != "..").filter_map(move |name| {
-        statat(&opened, &name, AtFlags::SYMLINK_NOFOLLOW).ok().map(|found| (name, found))
-    }))
+    Ok(names
+        .filter(|name| name != "." && name != "..")
+        .filter_map(move |name| local_attributes(&opened, &name).map(|found| (name, found))))
 }
 
 /// Iterates over root's directories in a temporary one that can hold this user's entries, with their relative paths.
@@ -204,7 +204,8 @@ pub(super) fn roots_directories(top: &PathFd) -> impl Iterator<Item = (PathBuf, 
     let is_roots = |found: &Metadata| found.is_dir() && found.uid() == 0 && !is_own(found);
     let names = top.entries().into_iter().flatten().flatten();
     let names = names.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    let names = names.filter(move |entry| entry.metadata().is_ok_and(|found| is_roots(&found)));
+    let names = names
+        .filter(move |entry| local_attributes(top, &entry.file_name()).is_some_and(|it| it.stx_uid == 0));
     let shared = names.filter_map(move |entry| {
         let opened =
             top.open_beneath(entry.file_name().as_ref()).ok().filter(|it| is_roots(it.metadata()))?;
@@ -212,8 +213,10 @@ pub(super) fn roots_directories(top: &PathFd) -> impl Iterator<Item = (PathBuf, 
     });
     // libpam-tmpdir makes this the user's TMPDIR, in a directory that only root can list.
     let private = Path::new(PAM_TMPDIR_NAME).join(rustix::process::geteuid().as_raw().to_string());
-    let opened = top.open_beneath(PAM_TMPDIR_NAME.as_ref()).ok().filter(|parent| is_roots(parent.metadata()));
-    let opened = opened.and_then(|_| top.open_beneath(&private).ok()).filter(|it| is_own(it.metadata()));
+    let open =
+        |path: &Path| local_attributes(top, path.as_os_str()).and_then(|_| top.open_beneath(path).ok());
+    let opened = open(PAM_TMPDIR_NAME.as_ref()).filter(|parent| is_roots(parent.metadata()));
+    let opened = opened.and_then(|_| open(&private)).filter(|it| is_own(it.metadata()));
     opened.map(|opened| (private, opened)).into_iter().chain(shared)
 }
 

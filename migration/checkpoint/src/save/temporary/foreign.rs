@@ -5,11 +5,11 @@
 //! memory. A path within a text proves nothing: it may be in a comment, a message or documentation, or follow a variable.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::ffi::OsStr;
 use std::hash::{BuildHasher, RandomState};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use machine::runs::{EntryUse, FileId, TemporaryUse};
 use machine::user_files::PathFd;
@@ -19,7 +19,7 @@ use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use super::files::{foreign_names, roots_directories};
 use super::mentions::NAME_BYTES_MAX;
-use crate::description::SavedPath;
+use crate::description::{ForeignEntry, SavedPath};
 use crate::{PAM_TMPDIR_NAME, TEMPORARY_DIRECTORIES};
 
 /// The paths in the temporary directories that are strings in a tree's memory. The number of other users' files does not affect them.
@@ -28,8 +28,6 @@ pub(super) struct NamedPaths {
     /// The hashes of the paths, each with a [`Naming`].
     hashes: Mutex<HashSet<u64>>,
     hasher: RandomState,
-    /// Whether a path leads into another user's directory of libpam-tmpdir.
-    has_other_users_tmpdir: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug, Hash)]
@@ -41,17 +39,6 @@ enum Naming {
 impl NamedPaths {
     pub(super) fn search(&self, bytes: &[u8]) {
         let is_text = |byte: &u8| byte.is_ascii_graphic() || byte.is_ascii_whitespace();
-        let parent = format!("/tmp/{PAM_TMPDIR_NAME}/");
-        for found in memmem::find_iter(bytes, &parent) {
-            let rest = &bytes[found + parent.len()..];
-            let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
-            if digits > 0
-                && rest.get(digits) == Some(&b'/')
-                && rest[..digits] != *rustix::process::geteuid().as_raw().to_string().as_bytes()
-            {
-                self.has_other_users_tmpdir.store(true, Ordering::Relaxed);
-            }
-        }
         for directory in TEMPORARY_DIRECTORIES {
             for found in
                 memmem::find_iter(bytes, directory).filter(|at| !bytes[..*at].last().is_some_and(is_text))
@@ -77,6 +64,9 @@ impl NamedPaths {
                 _ => return,
             };
             path.extend(b"/".iter().chain(name));
+            if is_pam_tmpdir(OsStr::from_bytes(&path).as_ref()) && !starts_with_other_user(rest) {
+                continue;
+            }
             let namings = is_itself.then_some(Naming::Itself).into_iter().chain([Naming::ItselfOrBelow]);
             let mut hashes = self.hashes.lock();
             if hashes.len() < HASHES_MAX {
@@ -102,12 +92,15 @@ fn is_end(rest: &[u8]) -> bool {
     matches!(rest, [] | [b'\0' | b'\n', ..])
 }
 
-/// An entry of another user.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ForeignEntry {
-    pub(super) owner: u32,
-    /// Whether it is a directory whose files are no entries themselves.
-    pub(super) has_files: bool,
+/// Every user of libpam-tmpdir has a part of this directory, whose files are entries. Only the other parts count for it.
+fn is_pam_tmpdir(path: &Path) -> bool {
+    path.strip_prefix("/tmp").is_ok_and(|name| name == PAM_TMPDIR_NAME)
+}
+
+fn starts_with_other_user(rest: &[u8]) -> bool {
+    let digits: String =
+        rest.iter().skip(1).map(|byte| char::from(*byte)).take_while(char::is_ascii_digit).collect();
+    digits.parse().is_ok_and(|uid: u32| uid != rustix::process::geteuid().as_raw())
 }
 
 /// Returns the entries of other users below `root` on which the tree depends. `earlier` includes those of its
@@ -133,14 +126,17 @@ pub(super) fn find(
             for name in foreign_names(directory) {
                 let Ok(file) = directory.open_beneath(name.as_ref()) else { continue };
                 // The files in root's directories are entries themselves.
-                let has_entries = path == top_path && file.metadata().uid() == 0 && file.metadata().is_dir();
+                let has_entries = path == top_path
+                    && file.metadata().uid() == 0
+                    && file.metadata().is_dir()
+                    && !is_pam_tmpdir(&path.join(&name));
                 let (path, visit) = (SavedPath::from(path.join(name)), visit(&file));
                 let naming = if has_entries { Naming::Itself } else { Naming::ItselfOrBelow };
                 let is_named = (has_gap || visit.is_some()) && named.contains(path.as_path(), naming);
                 let is_used = !has_entries && visit.is_some_and(|it| it.is_used);
                 if is_used || earlier.contains(&path) || is_named && is_accessible(&file) {
                     let has_files = file.metadata().is_dir() && !has_entries;
-                    found.insert(path, ForeignEntry { owner: file.metadata().uid(), has_files });
+                    found.insert(path, ForeignEntry::Owned { owner: file.metadata().uid(), has_files });
                 }
             }
         };
@@ -151,20 +147,19 @@ pub(super) fn find(
 }
 
 /// Returns root's directories in which the user can have files, but cannot list them.
-pub(super) fn find_drop_boxes(root: &PathFd, named: &NamedPaths) -> BTreeMap<SavedPath, ForeignEntry> {
+pub(super) fn find_drop_boxes(root: &PathFd) -> BTreeMap<SavedPath, ForeignEntry> {
     let mut found = BTreeMap::new();
     for top_path in TEMPORARY_DIRECTORIES.map(Path::new) {
         let Ok(top) = root.open_in_root(top_path) else { continue };
-        // Every user of libpam-tmpdir can enter its directory, and their own part of it is listed.
-        let may_be_used = |name: &Path| {
-            name != Path::new(PAM_TMPDIR_NAME) || named.has_other_users_tmpdir.load(Ordering::Relaxed)
-        };
-        let boxes = roots_directories(&top).filter(|(name, it)| {
-            may_be_used(name) && is_allowed(it, Access::EXEC_OK) && !is_allowed(it, Access::READ_OK)
-        });
-        found.extend(
-            boxes.map(|(name, _)| (top_path.join(name).into(), ForeignEntry { owner: 0, has_files: true })),
-        );
+        for (name, directory) in roots_directories(&top) {
+            let path = top_path.join(name);
+            if !is_pam_tmpdir(&path)
+                && is_allowed(&directory, Access::EXEC_OK)
+                && !is_allowed(&directory, Access::READ_OK)
+            {
+                found.insert(path.into(), ForeignEntry::Owned { owner: 0, has_files: true });
+            }
+        }
     }
     found
 }
@@ -203,6 +198,8 @@ mod tests {
             ("~/tmp/data\0/tmp/data.1\0/tmp/data$i\0/tmpdata", "/tmp/data", [false, false]),
             ("/tmp/log-12:00", "/tmp/log-12:00", [true, true]),
             ("/tmp/log-12:00", "/tmp/log-12", [false, false]),
+            ("/tmp/user/4242/part", "/tmp/user", [false, true]),
+            ("/tmp/user\0/tmp/user/$UID/part", "/tmp/user", [false, false]),
             ("/tmp/job.XXXXXX", "/tmp/job.XXXXXX", [false, false]),
             ("/tmp/out.$$", "/tmp/out.$$", [false, false]),
         ] {

@@ -4,31 +4,28 @@
 //! they may as well be the locks of programs that the shutdown has killed. The restore asks before it does without them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
 use std::fs::Metadata;
 use std::io::ErrorKind;
-use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use machine::procfs::{MountLine, mount_table};
 use machine::user_files::PathFd;
 use rustix::fs::{Access, FileType};
 
 use super::files::{self, LISTED_ENTRIES_MAX, entry_names, has_changed_since};
 use super::foreign::is_allowed;
+use super::mounts::Mounts;
 use super::update::present_items;
-use crate::TEMPORARY_DIRECTORIES;
 use crate::description::{Description, Omission, SavedPath, TemporaryEntry};
 use crate::ownership::is_own;
 
 /// Searches `directories` and all of other users' below them. `present` is the state of the tree's entries now.
 /// Other users can make the search long, so it ends at `deadline`.
-pub(in crate::save) fn list<'a>(
+pub(in crate::save) fn list(
     tree: &Description,
     present: &[TemporaryEntry],
-    directories: impl IntoIterator<Item = &'a Path>,
+    directories: &[&Path],
     deadline: Instant,
 ) -> Vec<TemporaryEntry> {
     if files(&tree.temporary) == files(present) {
@@ -36,28 +33,24 @@ pub(in crate::save) fn list<'a>(
     }
     let known = present.iter().map(|entry| entry.path.as_path()).collect();
     let mut search = Search { since_unix_ms: tree.origin.unix_ms, deadline, known, found: BTreeSet::new() };
-    for top in directories {
-        search.add_all_below(top);
-    }
-    let later = |path| TemporaryEntry { omission: Omission::Later, ..TemporaryEntry::guessed(path) };
-    search.found.into_iter().map(later).collect()
-}
-
-/// Returns the user's entries on the other users' file systems below the temporary directories, where no use is recorded.
-pub(super) fn on_mounts() -> Vec<TemporaryEntry> {
-    let deadline = Instant::now() + MOUNT_SEARCH_TIME_MAX;
-    let mut search = Search { since_unix_ms: 0, deadline, known: BTreeSet::new(), found: BTreeSet::new() };
-    for mount in MountLine::all(&mount_table("self").unwrap_or_default()) {
-        let path = PathBuf::from(OsString::from_vec(mount.unescaped_mount_point()));
-        let is_below = path
-            .parent()
-            .is_some_and(|parent| TEMPORARY_DIRECTORIES.iter().any(|top| parent.starts_with(top)));
-        if is_below && path.metadata().is_ok_and(|found| found.is_dir() && !is_own(&found)) {
-            search.add_all_below(&path);
+    directories.iter().for_each(|top| search.add_all_below(top));
+    // An entry below the mount would make a restore look at it.
+    for mount in Mounts::below(directories).remote {
+        if !tree.foreign_temporary.contains_key(&mount.clone().into()) {
+            search.found.insert(mount.with_file_name("*"));
         }
     }
-    let entry = |path| TemporaryEntry { omission: Omission::Unrecorded, ..TemporaryEntry::guessed(path) };
-    search.found.into_iter().map(entry).collect()
+    search.into_entries(Omission::Later)
+}
+
+/// Returns the user's entries on those of these mounts that are other users', where no use is recorded.
+pub(super) fn on_mounts(mounts: &[PathBuf]) -> Vec<TemporaryEntry> {
+    let deadline = Instant::now() + MOUNT_SEARCH_TIME_MAX;
+    let mut search = Search { since_unix_ms: 0, deadline, known: BTreeSet::new(), found: BTreeSet::new() };
+    let foreign =
+        mounts.iter().filter(|path| path.metadata().is_ok_and(|found| found.is_dir() && !is_own(&found)));
+    foreign.for_each(|path| search.add_all_below(path));
+    search.into_entries(Omission::Unrecorded)
 }
 
 struct Search<'a> {
@@ -69,6 +62,13 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
+    fn into_entries(self, omission: Omission) -> Vec<TemporaryEntry> {
+        self.found
+            .into_iter()
+            .map(|path| TemporaryEntry { omission, ..TemporaryEntry::guessed(path) })
+            .collect()
+    }
+
     /// Adds the user's entries in a temporary directory, and in each directory below it that is not the user's.
     fn add_all_below(&mut self, top: &Path) {
         let Ok(opened) = PathFd::locate(top) else { return };
@@ -101,8 +101,8 @@ impl Search<'_> {
             for (name, file) in listing {
                 let Some(rest) = room.checked_sub(1) else { return self.add_rest(top) };
                 room = rest;
-                let is_directory = FileType::from_raw_mode(file.st_mode).is_dir();
-                remaining.extend(is_directory.then(|| (relative.join(name), file.st_ino)));
+                let is_directory = FileType::from_raw_mode(file.stx_mode.into()).is_dir();
+                remaining.extend(is_directory.then(|| (relative.join(name), file.stx_ino)));
             }
             if path == top || !is_own(directory.metadata()) {
                 self.add_entries(&path, &directory);

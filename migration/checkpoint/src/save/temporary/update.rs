@@ -311,7 +311,7 @@ mod tests {
         let (root, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         fs::write(root.path().join("work"), "result").unwrap();
         let (tree, paths) = (suspended(root.path()), [root.path().join("done"), other.path().join("new")]);
-        let list = || later::list(&tree, &read_again(&tree).unwrap(), [root.path(), other.path()], soon());
+        let list = || later::list(&tree, &read_again(&tree).unwrap(), &[root.path(), other.path()], soon());
         fs::write(&paths[1], "").unwrap();
         assert_eq!(list(), []);
         fs::rename(root.path().join("work"), &paths[0]).unwrap();
@@ -326,11 +326,11 @@ mod tests {
         let mut tree = suspended(root.path());
         tree.temporary[0].items.clear();
         tree.origin.unix_ms = machine::clock::unix_ms();
-        let list = || later::list(&tree, &read_again(&tree).unwrap(), [root.path()], soon()).len();
+        let list = || later::list(&tree, &read_again(&tree).unwrap(), &[root.path()], soon()).len();
         assert_eq!(list(), 0);
         fs::rename(root.path().join("work"), root.path().join("done")).unwrap();
         assert_eq!(list(), 1);
-        let unsearched = later::list(&tree, &[], [root.path()], Instant::now());
+        let unsearched = later::list(&tree, &[], &[root.path()], Instant::now());
         assert_eq!(unsearched[0].path.as_path(), root.path().join("*"));
     }
 

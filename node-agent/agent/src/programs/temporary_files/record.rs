@@ -311,6 +311,9 @@ impl Record {
             return;
         }
         let (Some(entry), access) = (self.entries.get_mut(name), access_in(event)) else { return };
+        if name == PAM_TMPDIR_NAME && entry.owner == 0 && is_in_own_tmpdir(path, actor) {
+            return;
+        }
         entry.record_use(actor, access, &self.shares);
         let is_owners = matches!(actor, Actor::Known(lineage) if lineage.uid == entry.owner);
         if is_owners
@@ -386,6 +389,12 @@ impl Record {
             Err(_) => entry.set_unwatched(),
         }
     }
+}
+
+/// Returns whether a user's process is in their own part of libpam-tmpdir's directory. That is no visit to root's entry.
+fn is_in_own_tmpdir(path: &Path, actor: &Actor) -> bool {
+    let part = path.iter().nth(1).and_then(|name| name.to_str()?.parse().ok());
+    matches!(actor, Actor::Known(lineage) if lineage.uid != 0 && part == Some(lineage.uid))
 }
 
 fn access_in(event: &DirectoryEvent) -> Access {
