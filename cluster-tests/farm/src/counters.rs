@@ -10,7 +10,6 @@ use std::time::Duration;
 use policy::balance::contention::Contention;
 use policy::balance::distance::RttEstimates;
 use policy::balance::facts::{AtHome, Facts, Resident, Surroundings};
-use policy::balance::memory_relief::MemoryPressure;
 use policy::balance::payback::{self, CallRates};
 use policy::balance::role::{BUSY_DEMAND_MIN, Descendants, Observation, Role, RoleTracker};
 use policy::balance::{NodeLoad, NodeNumber, Tunables, decide};
@@ -148,11 +147,9 @@ impl<'a> Replay<'a> {
         let home = Surroundings {
             now: self.now,
             load: self.load(HOME),
-            pressure: MemoryPressure::default(),
             targets: [1, 2, 3].map(|number| self.load(NodeNumber(number))).into(),
             homes_and_peers: Vec::new(),
             distance: RttEstimates::new(HOME, 200e-6),
-            migrations_per_s: 0.0,
             seed: last.process.into(),
         };
         decide(Facts::Here(&resident, &home), &[], &tunables).target()

@@ -1,6 +1,5 @@
 //! The state of a simulated node and of a simulated job.
 
-use policy::balance::brake::MigrationDamper;
 use policy::balance::migration_history::MigrationHistory;
 use policy::balance::reservations::Reservations;
 use policy::balance::sent_load::RecentlySentLoad;
@@ -76,8 +75,6 @@ pub struct Machine {
     pub reservations: Reservations,
     /// Jobs that the node recently sent to other nodes.
     pub sends: RecentlySentLoad,
-    /// Rate limiter for the node's migrations.
-    pub rate_limiter: MigrationDamper,
     /// Gossip state, with the loads received from other nodes.
     pub gossip: Option<Gossip>,
 }
@@ -103,7 +100,6 @@ impl Machine {
             overcommit_s: 0.0,
             reservations: Reservations::default(),
             sends: RecentlySentLoad::default(),
-            rate_limiter: MigrationDamper::default(),
             gossip,
         }
     }

@@ -2,7 +2,7 @@
 
 use policy::balance::distance::RttEstimates;
 use policy::balance::facts::{AtHome, Facts, Resident, Restraint, Surroundings};
-use policy::balance::memory_relief::{self, MemoryPressure};
+use policy::balance::memory_relief;
 use policy::balance::migration::{self, Proposal};
 use policy::balance::{Cause, NodeLoad, Verdict, decide, payback};
 
@@ -15,9 +15,7 @@ use super::world::{RTT_S, World, node_number};
 
 /// Runs one load-balancing pass over the processes of `node`.
 pub(super) fn balance(world: &mut World<'_>, node: usize) {
-    if world.machines[node].jobs.is_empty()
-        || world.machines[node].outgoing_moves >= world.tunables.small_node_departures_max
-    {
+    if world.machines[node].jobs.is_empty() || world.machines[node].outgoing_moves >= DEPARTURES_MAX {
         return;
     }
     world.account(node);
@@ -45,9 +43,7 @@ fn migrate_by_benefit(world: &mut World<'_>, node: usize) {
             // The job has just started migrating to a better-ranked target.
             continue;
         }
-        if world.machines[node].outgoing_moves >= tunables.small_node_departures_max
-            || refused == tunables.target_queries_max
-        {
+        if world.machines[node].outgoing_moves >= DEPARTURES_MAX || refused == tunables.target_queries_max {
             return;
         }
         if !propose_move(world, job, &here, &proposal) {
@@ -73,7 +69,7 @@ fn propose_move(world: &mut World<'_>, job: usize, here: &Surroundings, proposal
             &resident.as_process(proposal.process, here),
             &here.load,
             &here.distance,
-            tunables.required_benefit_s(here.migrations_per_s),
+            tunables.benefit_min_s,
             &tunables,
         )
         .map(|_| ()),
@@ -86,22 +82,15 @@ fn propose_move(world: &mut World<'_>, job: usize, here: &Surroundings, proposal
 }
 
 fn surroundings(world: &World<'_>, node: usize, residents: &[Resident]) -> Surroundings {
-    let (now, machine) = (world.now(), &world.machines[node]);
-    let gossiped = machine.gossip.iter().flat_map(|gossip| gossip.table().freshest(now, RATE_LIMIT_SAMPLE));
     let tied = migration::home_and_peer_nodes(residents.iter().map(Resident::affinity));
     let tied = tied.into_iter().map(|tied| tied.0 as usize).filter(|tied| *tied != node);
     Surroundings {
-        now,
+        now: world.now(),
         load: actual_load(world, node),
-        pressure: MemoryPressure::default(),
         targets: load_window(world, node),
         homes_and_peers: tied.map(|tied| actual_load(world, tied)).collect(),
         distance: RttEstimates::new(node_number(node), RTT_S),
-        migrations_per_s: machine.rate_limiter.rate_per_s(
-            now,
-            gossiped.map(|entry| entry.moves_30s),
-            &world.tunables,
-        ),
+
         seed: world.scenario.seed,
     }
 }
@@ -209,8 +198,8 @@ fn offer(
     }
 }
 
-/// Number of nodes whose recent migrations count towards the rate limit.
-const RATE_LIMIT_SAMPLE: usize = 32;
+/// Concurrent migrations away from a node, under every policy. A simulated transfer has the whole link.
+const DEPARTURES_MAX: usize = 2;
 
 /// Minimum time between the migrations of two jobs that communicate with each other, in seconds.
 const PEER_COOLDOWN_S: f64 = 5.0;

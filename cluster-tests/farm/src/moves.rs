@@ -20,7 +20,6 @@ impl World<'_> {
         self.machines[to].incoming_mib += mem_mib;
         self.reschedule(to);
         self.machines[from].outgoing_moves += 1;
-        self.machines[from].rate_limiter.record_migration(now);
         self.jobs[job].stage = Stage::Copying(to);
         let copied_s = self.now_s + PRE_COPY_FACTOR * mem_mib / BANDWIDTH_MIB_S;
         self.schedule(copied_s, Event::Freeze { job });

@@ -135,8 +135,7 @@ pub(super) fn record_reply(
     reply: Result<(), Refusal>,
 ) -> bool {
     let (now, target_number) = (world.now(), node_number(to));
-    let moves_30s = world.machines[to].rate_limiter.recent_migrations(now, &world.tunables);
-    let entry = LoadEntry { incarnation: 1, moves_30s, ..LoadEntry::from_load(&actual_load(world, to)) };
+    let entry = LoadEntry { incarnation: 1, ..LoadEntry::from_load(&actual_load(world, to)) };
     let machine = &mut world.machines[from];
     if let Some(gossip) = &mut machine.gossip {
         gossip.record_load(now, entry);

@@ -203,7 +203,7 @@ impl<'a> World<'a> {
             }
             Event::Balance { node } => {
                 migrate::balance(self, node);
-                let jitter = 0.9 + 0.2 * self.random.next_fraction();
+                let jitter = self.random.jitter();
                 self.schedule(
                     self.now_s + jitter * self.tunables.balance_interval.as_secs_f64(),
                     Event::Balance { node },
@@ -259,11 +259,7 @@ impl<'a> World<'a> {
     fn gossip(&mut self, node: usize) {
         let now = self.now();
         let machine = &mut self.machines[node];
-        let moves_30s = machine.rate_limiter.recent_migrations(now, &self.tunables);
-        let own_load = LoadEntry {
-            moves_30s,
-            ..LoadEntry::from_load(&machine.reservations.add_to_load(&machine.measured_load(), now))
-        };
+        let own_load = LoadEntry::from_load(&machine.reservations.add_to_load(&machine.measured_load(), now));
         let Some(gossip) = &mut machine.gossip else { return };
         let round = gossip.tick(now, own_load, &self.members);
         let next_s = gossip.next_round_at().map_or(self.now_s + 1.0, |next| next.as_secs_f64());

@@ -133,8 +133,10 @@ pub(super) const UTIME_FIELD: usize = 14;
 pub(super) const STIME_FIELD: usize = 15;
 pub(super) const CUTIME_FIELD: usize = 16;
 pub(super) const CSTIME_FIELD: usize = 17;
-pub(super) const NUM_THREADS_FIELD: usize = 20;
-pub(super) const START_TIME_FIELD: usize = 22;
+/// Number of the field with the count of threads.
+pub const NUM_THREADS_FIELD: usize = 20;
+/// Number of the field with the start time, in clock ticks.
+pub const START_TIME_FIELD: usize = 22;
 const START_STACK_FIELD: usize = 28;
 
 // Bits of the `FLAGS_FIELD` field, from linux/sched.h.

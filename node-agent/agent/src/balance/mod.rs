@@ -144,8 +144,7 @@ impl Balancer {
         let (now, state) = (context.now, &mut self.state);
         let is_poll_due = now >= self.polls.next_at();
         if is_poll_due {
-            let jitter = 1.0 + POLL_JITTER_FRACTION * (2.0 * self.random.next_fraction() - 1.0);
-            self.polls.on_poll(now, state.tunables.balance_interval, jitter);
+            self.polls.on_poll(now, state.tunables.balance_interval, self.random.jitter());
             // A drained home takes no process back, so its pools leave with their memory.
             let have_groups_changed =
                 state.sharers.sort_again(context, state.gate.can_rebalance(context.jobs));
@@ -183,12 +182,9 @@ impl Balancer {
         }
         state.records.add_new(context, &state.meter, &state.arrivals);
         state.arrivals.release_finished(context, &state.meter, &state.tunables);
-        for process in state.departures.take_finished_guests(context, &state.meter) {
-            match state.meter.get(&process) {
-                None => state.cluster.record_migration(now),
-                // Home accepted the request but never started the migration. Let other families go first.
-                Some(_) => state.records.back_off(process, now + MOVE_REFUSED_BACKOFF),
-            }
+        for process in state.departures.take_stalled_guests(context, &state.meter) {
+            // Home accepted the request but never started the migration. Let other families go first.
+            state.records.back_off(process, now + MOVE_REFUSED_BACKOFF);
         }
         let (usages, load) = (state.usages(context), state.measured_load(context));
         state.records.update(context, &state.meter, &state.sharers, usages, load);
@@ -296,7 +292,6 @@ impl Balancer {
             self.state.meter.remove_family(&process);
         }
         if from == context.me.name && !is_manual {
-            self.state.cluster.record_migration(context.now);
             self.polls.expect_new_workers(context.now);
             // A migration slot has become free.
             self.request_migrations(context);
@@ -345,13 +340,8 @@ impl Balancer {
         let (process, cause) = (request.usage.process, request.cause);
         let is_valid = request.usage.is_valid() && context.is_hosted_by(from, &process);
         if is_valid && self.survey(context).may_migrate(&process, cause) {
-            let was_refused = self.state.records.on_request(&mut request.usage, from != context.me.id);
+            self.state.records.on_request(&mut request.usage, from != context.me.id);
             self.survey(context).keep_allowed_targets(&mut request);
-            if was_refused && cause != Cause::Benefit && !request.targets.is_empty() {
-                // Ask a random target first, because the best one may be the very one that always refuses this family.
-                let other = self.random.below(request.targets.len());
-                request.targets.swap(0, other);
-            }
         } else {
             request.targets.clear();
         }
@@ -417,10 +407,8 @@ impl Balancer {
         request: &CapacityRequest,
     ) -> Option<CapacityReply> {
         let measured = self.state.measured_load(context)?;
-        let is_low = self.state.is_low_on_memory(&measured);
         let State { arrivals, cluster, tunables, .. } = &mut self.state;
-        let result =
-            arrivals.reserve(context, from, request, (measured, is_low), cluster.distance(), tunables);
+        let result = arrivals.reserve(context, from, request, measured, cluster.distance(), tunables);
         Some(CapacityReply { load: self.state.own_load_entry(context)?, result })
     }
 
@@ -521,14 +509,9 @@ impl Balancer {
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a load needs no more than 53 bits")]
 fn to_mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
-
-/// Maximum random deviation of a balancing pass from its schedule, as a fraction of the interval, so that nodes do not
-/// balance at the same moment.
-const POLL_JITTER_FRACTION: f64 = 0.1;
 
 /// Maximum number of migrations that this node requests in one balancing pass.
 const MOVE_REQUESTS_PER_PASS_MAX: usize = 64;

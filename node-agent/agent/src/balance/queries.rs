@@ -63,17 +63,9 @@ impl Survey<'_> {
         let mut family = resident.as_process(0, &source);
         // Only its guest knows what competes with a family there.
         family.has_node_to_itself &= location == context.me.id;
-        let benefit_min_s = tunables.required_benefit_s(source.migrations_per_s);
         let gain = |id| {
             let target = load_of(id)?.with_speed_if_similar(&source.load);
-            let estimate = migration::estimate(
-                &family,
-                &source.load,
-                &target,
-                &source.distance,
-                benefit_min_s,
-                tunables,
-            );
+            let estimate = migration::estimate(&family, &source.load, &target, &source.distance, tunables);
             let gain = Gain { saves_s: estimate.benefit_s, needed_s: estimate.threshold_s };
             Some((context.peers.name_of_number(node_number(id)), gain))
         };

@@ -9,8 +9,8 @@ use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
 use policy::balance::adoption::SHORT_TASK_CPU_S_MAX;
 use policy::balance::contention::Contention;
-use policy::balance::migration_history::MigrationHistory;
-use policy::balance::profile::{Profiles, Run};
+use policy::balance::migration_history::{EVICTION_REFUSAL_BACKOFF, MigrationHistory};
+use policy::balance::profile::{PROGRAMS_MAX, Profiles, Run};
 use policy::balance::{NodeLoad, NodeNumber, Tunables};
 use protocol::balance::FamilyUsage;
 use protocol::control::{AdoptionOutcome, MoveReport, Offer};
@@ -163,7 +163,7 @@ impl Records {
                     &program,
                     Run { cpu_s, calls_per_cpu_s: last.calls_per_cpu_s, mem_mib: last.mem_mib },
                 );
-                if self.short_runs.len() >= SHORT_PROGRAMS_MAX {
+                if self.short_runs.len() >= PROGRAMS_MAX {
                     self.short_runs.clear();
                 }
                 self.short_runs
@@ -182,15 +182,14 @@ impl Records {
         self.families.values_mut().for_each(|record| record.retry_after = record.retry_after.min(until));
     }
 
-    /// Completes the usage in a rebalance request. Returns whether a migration of the family has been refused before.
-    pub(super) fn on_request(&mut self, usage: &mut FamilyUsage, is_from_guest: bool) -> bool {
+    /// Completes the usage in a rebalance request.
+    pub(super) fn on_request(&mut self, usage: &mut FamilyUsage, is_from_guest: bool) {
         let record = self.entry(usage.process);
         usage.dirty_mib_s = record.dirty_mib_s;
         // A family at home has measurements, which are better than the request's predicted usage.
         if is_from_guest {
             record.last_usage = Some(usage.clone());
         }
-        record.was_move_refused
     }
 
     pub(super) fn on_offer(&mut self, offer: &Offer) {
@@ -240,7 +239,7 @@ impl Records {
             record.history.record_refusal(node, now);
         } else if is_unmovable {
             record.history.record_unmovable(now, tunables);
-            record.retry_after = now + UNMOVABLE_RETRY_DELAY;
+            record.retry_after = now + EVICTION_REFUSAL_BACKOFF;
         } else {
             record.history.record_failure(now, tunables);
             record.last_failure = failure.why.first().cloned();
@@ -268,8 +267,3 @@ impl Records {
         self.families.entry(process).or_default()
     }
 }
-
-/// Time before an unmovable process is tried again, even during an eviction.
-const UNMOVABLE_RETRY_DELAY: Duration = Duration::from_secs(30);
-
-const SHORT_PROGRAMS_MAX: usize = 1024;

@@ -4,7 +4,7 @@ use cluster::membership::node_number;
 use machine::config::NodeDirs;
 use policy::balance::facts::{Facts, Restraint};
 use policy::balance::home_shared::{self, AccessLoad};
-use policy::balance::{MessagePeer, NodeLoad, Tunables, Verdict, decide, memory_relief, payback};
+use policy::balance::{MessagePeer, NodeLoad, Tunables, Verdict, decide, payback};
 use policy::gossip::LoadEntry;
 use protocol::balance::FamilyUsage;
 use transport::{NodeId, ProcessId};
@@ -95,11 +95,7 @@ impl State {
 
     /// Returns that load as it is gossiped.
     pub(super) fn own_load_entry(&self, context: &Context<'_>) -> Option<LoadEntry> {
-        Some(self.cluster.own_entry(&self.load(context)?, context.now, &self.tunables))
-    }
-
-    pub(super) fn is_low_on_memory(&self, load: &NodeLoad) -> bool {
-        memory_relief::is_low_on_memory(load, self.own_load.pressure(), &self.tunables)
+        Some(self.cluster.own_entry(&self.load(context)?))
     }
 
     /// Returns the usage of every family on this node.

@@ -179,27 +179,25 @@ impl Survey<'_> {
     }
 
     pub(super) fn surroundings(&self, load: NodeLoad, residents: &[Resident]) -> Surroundings {
-        let (State { cluster, departures, tunables, own_load, .. }, now) = (self.state, self.context.now);
+        let (State { cluster, departures, tunables, .. }, now) = (self.state, self.context.now);
         let with_requests = |target: NodeLoad| {
             let requested = departures.asking(target.node);
             requested
                 .fold(target, |sum, usage| sum.plus_load(usage.demand, usage.mem_mib))
                 .with_speed_if_similar(&load)
         };
-        let (targets, migrations_per_s) = cluster.candidates(now, tunables);
+        let targets = cluster.candidates(now, tunables);
         let tied = migration::home_and_peer_nodes(residents.iter().map(Resident::affinity));
         let tied = tied.into_iter().filter(|node| *node != load.node);
         Surroundings {
             now,
             load,
-            pressure: own_load.pressure(),
             targets: targets.into_iter().map(with_requests).collect(),
             homes_and_peers: tied
                 .filter_map(|node| cluster.candidate(node, now))
                 .map(with_requests)
                 .collect(),
             distance: cluster.distance().clone(),
-            migrations_per_s,
             // The requests of one pass have the same time.
             seed: u64::from(now.subsec_nanos()) + departures.iter().count() as u64,
         }
@@ -275,7 +273,7 @@ fn request(
     }
     let own = proposals.iter().filter(|proposal| proposal.process == process);
     let targets = own.map(|proposal| (LoadEntry::from_load(&proposal.target), proposal.estimate)).collect();
-    let benefit_min_s = tunables.required_benefit_s(node.migrations_per_s);
+    let benefit_min_s = tunables.benefit_min_s;
     RebalanceRequest { usage, cause, source: node.source_entry(cause, resident), benefit_min_s, targets }
 }
 
@@ -304,7 +302,6 @@ mod tests {
     use std::time::Duration;
 
     use policy::balance::distance::RttEstimates;
-    use policy::balance::memory_relief::MemoryPressure;
     use policy::balance::{UniformRtt, placement};
     use transport::NodeId;
 
@@ -320,11 +317,9 @@ mod tests {
         let node = Surroundings {
             now: Duration::ZERO,
             load: load(home, 0.3, 41.0),
-            pressure: MemoryPressure::default(),
             targets: vec![load(NodeNumber(2), 1.0, 2.0)],
             homes_and_peers: Vec::new(),
             distance: RttEstimates::new(home, 0.0),
-            migrations_per_s: 0.0,
             seed: 1,
         };
         let (demand, mem_mib) = (1.0, 100.0);

@@ -9,6 +9,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::load::NodeLoad;
+use super::migration::REMAINING_CPU_S_RANGE;
+use super::payback::WORK_TO_COST_RATIO_MIN;
+use super::role::COMPUTING_DEMAND_MIN;
 
 /// The measured or predicted usage of one adopted process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -45,12 +48,12 @@ impl ProgramRecord {
             return None;
         }
         let assumed = || {
-            let migrated_s = self.migrated.iter().map(|(_, cpu_s)| cpu_s.max(MIGRATED_CPU_S_MIN));
+            let migrated_s = self.migrated.iter().map(|(_, cpu_s)| cpu_s.max(REMAINING_CPU_S_RANGE.0));
             let cpu_s = mean(earlier_s.iter().copied()).max(mean(migrated_s));
 
             let mem_mib = self.recent.iter().map(|task| task.mem_mib).fold(mem_mib, f64::max);
             let task = ShortTask { cpu_s, home_s: ASSUMED_HOME_S, calls: ASSUMED_CALLS, mem_mib };
-            (cpu_s >= STARTING_WORK_PER_COST_MIN * task.home_s).then_some(task)
+            (cpu_s >= WORK_TO_COST_RATIO_MIN * task.home_s).then_some(task)
         };
         self.measured().or_else(assumed).filter(|task| task.cpu_s <= SHORT_TASK_CPU_S_MAX)
     }
@@ -150,7 +153,7 @@ pub struct OpenGuest {
 pub fn choose_guest(task: &ShortTask, home: &NodeLoad, away: u32, guests: &[OpenGuest]) -> Option<usize> {
     let home = &home.plus_load(SERVICE_LOAD_FACTOR * f64::from(away) * task.home_s / task.cpu_s, 0.0);
     // A task is slower at any guest than on a core of its own.
-    if home.demand() < home.cores().max(1.0) + WAITING_DEMAND_MIN {
+    if home.demand() < home.cores().max(1.0) + COMPUTING_DEMAND_MIN {
         return None;
     }
     let here_s = task.cpu_s * home.slowdown();
@@ -174,19 +177,12 @@ pub fn slots_to_grant(load: &NodeLoad) -> u32 {
 /// More tasks than cores keep a guest busy while some wait for home.
 const TASKS_PER_CORE: f64 = 1.5;
 
-/// The demand beyond home's cores from which a process waits for one.
-pub(super) const WAITING_DEMAND_MIN: f64 = 0.5;
-
 /// The CPU-seconds and calls that a task is assumed to cost home until some have been measured: those of a C compiler.
 const ASSUMED_HOME_S: f64 = 0.03;
 const ASSUMED_CALLS: f64 = 40.0;
 
-/// The ratios of a task's CPU time to home's at which adoptions begin, and below which they pause.
-const STARTING_WORK_PER_COST_MIN: f64 = 3.0;
+/// The ratio of a task's CPU time to home's below which adoptions pause.
 const WORK_PER_COST_MIN: f64 = 2.0;
-
-/// The CPU-seconds that load balancing expects at least of a process that it migrates.
-const MIGRATED_CPU_S_MIN: f64 = 0.2;
 
 /// The mean CPU-seconds of a short task at most. Longer ones repay a family of their own, with which they
 /// can migrate and be lost separately.

@@ -52,7 +52,7 @@ impl<'a> Affinity<'a> {
     #[must_use]
     pub fn network_slowdown_at(&self, node: NodeNumber, distance: &impl NodeRtt) -> f64 {
         let wait = |to: NodeNumber, per_cpu_s: f64| {
-            if to == node { 0.0 } else { per_cpu_s.max(0.0) * distance.rtt_s(node, to).max(RTT_MIN_S) }
+            if to == node { 0.0 } else { per_cpu_s.max(0.0) * distance.rtt_s(node, to) }
         };
         let peers = self.peers.iter().take(MESSAGE_PEERS_MAX);
         let messages: f64 = peers.map(|peer| wait(peer.node, peer.messages_per_cpu_s)).sum();
@@ -61,8 +61,7 @@ impl<'a> Affinity<'a> {
 
     /// Returns whether the process, when on `node`, spends much of its time waiting for forwarded calls.
     pub(crate) fn is_forwarding_bound(&self, node: NodeNumber, distance: &impl NodeRtt) -> bool {
-        node != self.home
-            && self.calls_per_cpu_s * distance.rtt_s(node, self.home).max(RTT_MIN_S) > FORWARDING_BOUND_WAIT_S
+        node != self.home && self.calls_per_cpu_s * distance.rtt_s(node, self.home) > FORWARDING_BOUND_WAIT_S
     }
 
     /// Returns the process's home and the nodes of its peers, which are always considered as migration targets.
@@ -70,9 +69,6 @@ impl<'a> Affinity<'a> {
         std::iter::once(self.home).chain(self.peers.iter().take(MESSAGE_PEERS_MAX).map(|peer| peer.node))
     }
 }
-
-/// Lower bound on the round-trip time between two machines, in seconds.
-const RTT_MIN_S: f64 = 50e-6;
 
 /// Seconds of waiting per CPU-second above which a process counts as bound by forwarded calls.
 const FORWARDING_BOUND_WAIT_S: f64 = 0.5;
@@ -92,9 +88,5 @@ mod tests {
         assert!((affinity.network_slowdown_at(NodeNumber(1), &distance) - 1.1).abs() < 1e-9);
         assert!((affinity.network_slowdown_at(NodeNumber(2), &distance) - 3.0).abs() < 1e-9);
         assert!((affinity.network_slowdown_at(NodeNumber(3), &distance) - 3.1).abs() < 1e-9);
-        assert!(
-            (affinity.network_slowdown_at(NodeNumber(2), &UniformRtt(0.0)) - 2.0).abs() < 1e-9,
-            "the round-trip time must have a lower bound"
-        );
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::load::NodeLoad;
+use super::role::COMPUTING_DEMAND_MIN;
 
 /// Tracks since when other processes have competed with one family for its node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,16 +31,13 @@ impl Contention {
 }
 
 fn has_competitors(demand: f64, node: &NodeLoad) -> bool {
-    node.demand() - demand >= COMPETING_CORES_MIN.max(COMPETING_SHARE_MIN * node.cores())
+    node.demand() - demand >= COMPUTING_DEMAND_MIN.max(COMPETING_SHARE_MIN * node.cores())
 }
 
 /// Share of its node's load from which these rules apply to a family.
 const DOMINANT_SHARE: f64 = 0.6;
 
-/// Demand of other processes, in cores, below which they only wait, poll or start.
-const COMPETING_CORES_MIN: f64 = 0.5;
-
-/// The same as a share of the node's cores. Threaded programs lose about this much away from home.
+/// Share of the node's cores that competitors must demand. Threaded programs lose about this much away from home.
 const COMPETING_SHARE_MIN: f64 = 0.2;
 
 /// Longer than the smoothed demand of a process takes to decay after it has gone to sleep.

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::load::{NodeLoad, NodeNumber};
+use super::payback::MIGRATION_FIXED_COST_S;
 
 /// Reason for migrating a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -82,14 +83,12 @@ impl Estimate {
         self.benefit_s > self.threshold_s
     }
 
-    /// Returns the benefit per second of cost, by which candidate migrations are ranked.
+    /// Returns the benefit per second of cost, by which candidate migrations are ranked. The cost has a lower bound, so that
+    /// tiny ones do not dominate the ratio.
     pub(super) fn benefit_per_cost(&self) -> f64 {
-        self.benefit_s / self.cost_s.max(RANKING_COST_MIN_S)
+        self.benefit_s / self.cost_s.max(MIGRATION_FIXED_COST_S)
     }
 }
-
-/// Lower bound on the cost used for ranking, in seconds, so that tiny costs do not dominate the ratio.
-const RANKING_COST_MIN_S: f64 = 0.02;
 
 /// The reason and the figures behind the decision to migrate a process.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -12,7 +12,6 @@ use super::decision::Cause;
 use super::distance::RttEstimates;
 use super::home_cost::{AwayCost, Probation};
 use super::load::{NodeLoad, NodeNumber};
-use super::memory_relief::MemoryPressure;
 use super::migration::Process;
 use super::migration_history::MigrationHistory;
 use super::payback::CallRates;
@@ -75,16 +74,12 @@ pub struct Surroundings {
     pub now: Duration,
     /// The node's own load, with its reservations.
     pub load: NodeLoad,
-    /// The node's memory pressure.
-    pub pressure: MemoryPressure,
     /// The other nodes whose gossip is most recent, with the load that this node has sent there since.
     pub targets: Vec<NodeLoad>,
     /// The same for the homes and peers of this node's processes, which are targets even if their gossip is old.
     pub homes_and_peers: Vec<NodeLoad>,
     /// The round-trip times between nodes.
     pub distance: RttEstimates,
-    /// The cluster's recent migrations per second and node.
-    pub migrations_per_s: f64,
     /// The seed for choosing among equally good targets.
     pub seed: u64,
 }

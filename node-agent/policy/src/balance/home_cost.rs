@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::fair_share::key_to_evict;
 use super::payback::first_migration_cpu_s;
+use super::profile::PROGRAMS_MAX;
 use super::tunables::Tunables;
 
 /// The CPU-seconds of a family that is away.
@@ -185,8 +186,6 @@ const DOUBLINGS_MAX: u8 = 7;
 
 /// Time after which a program is tried again, because it or its input may have changed.
 const MEMORY_TIME: Duration = Duration::from_secs(3600);
-
-const PROGRAMS_MAX: usize = 4096;
 
 #[cfg(test)]
 mod tests {

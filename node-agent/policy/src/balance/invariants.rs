@@ -11,7 +11,7 @@ use super::affinity::{Affinity, MessagePeer, UniformRtt};
 use super::decision::Cause;
 use super::evict::{Action, CONCURRENT_EVICTIONS_MAX, Evictee, Eviction};
 use super::load::{AdmissionState, NodeLoad, NodeNumber};
-use super::memory_relief::{self, MemoryPressure};
+use super::memory_relief;
 use super::migration::{self, Process, RankingContext};
 use super::migration_history::MigrationHistory;
 use super::placement::{self, Program};
@@ -53,7 +53,6 @@ fn rank_context<'a>(
         home_and_peer_loads: affine_nodes,
         distance: &LAN_DISTANCE,
         now,
-        benefit_min_s: tunables.benefit_min_s,
         tunables,
     }
 }

@@ -144,6 +144,12 @@ impl NodeLoad {
         self.plus_load(0.0, mem_mib).memory_used_fraction()
     }
 
+    /// Returns whether the node must migrate processes away to free memory.
+    #[must_use]
+    pub fn is_low_on_memory(&self) -> bool {
+        self.memory_used_fraction() > LOW_MEMORY_FRACTION
+    }
+
     /// Returns the seconds that this node, at its load, needs for work that takes one second on the reference CPU.
     #[must_use]
     pub fn slowdown(&self) -> f64 {
@@ -164,14 +170,13 @@ impl NodeLoad {
 
 /// Returns the fraction of its speed that a node keeps at the given memory usage: 1 until memory is almost full, then
 /// falling as it swaps.
-#[must_use]
-pub fn swap_speed_factor(memory_used_fraction: f64) -> f64 {
-    let over = memory_used_fraction - SWAP_START_MEMORY_FRACTION;
+fn swap_speed_factor(memory_used_fraction: f64) -> f64 {
+    let over = memory_used_fraction - LOW_MEMORY_FRACTION;
     if over <= 0.0 { 1.0 } else { (1.0 / (1.0 + SWAP_SLOWDOWN_SLOPE * over)).max(SWAP_SPEED_FACTOR_MIN) }
 }
 
-/// Fraction of its memory in use above which a node is assumed to swap and slow down.
-const SWAP_START_MEMORY_FRACTION: f64 = 0.97;
+/// Fraction of its memory in use above which a node is assumed to swap and slow down, and migrates processes away.
+pub(super) const LOW_MEMORY_FRACTION: f64 = 0.97;
 
 /// How fast a swapping node slows down: with 10 % more memory in use than where swapping starts, it has a quarter of
 /// its speed.

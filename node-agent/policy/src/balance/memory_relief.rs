@@ -1,30 +1,11 @@
 //! Migrates processes away from a node that is running out of memory, regardless of its CPU load.
 
-use serde::{Deserialize, Serialize};
-
 use super::affinity::NodeRtt;
 use super::decision::Cause;
-use super::load::NodeLoad;
+use super::load::{LOW_MEMORY_FRACTION, NodeLoad};
 use super::migration::{Process, Proposal, RankingContext, estimate};
 use super::reservations::{Refusal, ReservationRequest, Reservations};
 use super::tunables::Tunables;
-
-/// Indicators of memory pressure that the amount of used memory does not show.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct MemoryPressure {
-    /// Swap-in rate, in MiB/s.
-    pub swap_in_mib_s: f64,
-    /// Percentage of time in which some task stalled on memory (PSI `some avg10`).
-    pub stalled_percent: f64,
-}
-
-/// Returns whether the node must migrate processes away to free memory.
-#[must_use]
-pub fn is_low_on_memory(source: &NodeLoad, pressure: MemoryPressure, tunables: &Tunables) -> bool {
-    source.memory_used_fraction() > tunables.evict_memory_fraction
-        || pressure.swap_in_mib_s > LOW_MEMORY_SWAP_IN_MIB_S
-        || pressure.stalled_percent > LOW_MEMORY_STALL_PERCENT
-}
 
 /// Returns the processes that are considered for freeing memory: those that free enough, smallest first, and then the others,
 /// largest first. If none of these fits anywhere, sending smaller ones away would not help.
@@ -35,7 +16,7 @@ pub fn candidates<T>(
     mem_mib: impl Fn(&T) -> f64,
     tunables: &Tunables,
 ) -> Vec<T> {
-    let excess_mib = source.mem_used_mib() - tunables.evict_memory_fraction * source.mem_total_mib();
+    let excess_mib = source.mem_used_mib() - LOW_MEMORY_FRACTION * source.mem_total_mib();
     processes.sort_by(|a, b| {
         let (a, b) = (mem_mib(a), mem_mib(b));
         let (size, is_enough) = (a.total_cmp(&b), a >= excess_mib);
@@ -66,8 +47,7 @@ pub fn rank<D: NodeRtt>(
     let mut proposals = Vec::new();
     for process in leaving {
         let propose = |target: &NodeLoad| {
-            let mut estimate =
-                estimate(process, source, target, context.distance, context.benefit_min_s, tunables);
+            let mut estimate = estimate(process, source, target, context.distance, tunables);
             estimate.threshold_s = f64::NEG_INFINITY;
             Proposal { process: process.id, cause: Cause::Memory, target: *target, estimate }
         };
@@ -92,23 +72,17 @@ pub fn admit_process(
     actual_load: &NodeLoad,
     tunables: &Tunables,
 ) -> Result<(), Refusal> {
-    reservations.admit(request, actual_load, tunables.memory_relief_target_max, tunables, |reserved_load| {
+    reservations.admit(request, actual_load, tunables.avoid_memory_fraction, tunables, |reserved_load| {
         has_capacity(reserved_load, request.demand, request.mem_mib, tunables)
     })
 }
 
 fn has_capacity(target: &NodeLoad, demand: f64, mem_mib: f64, tunables: &Tunables) -> bool {
     let after = target.plus_load(demand, mem_mib);
-    after.memory_used_fraction() <= tunables.memory_relief_target_max
+    after.memory_used_fraction() <= tunables.avoid_memory_fraction
         && after.demand() <= TARGET_DEMAND_PER_CORE_MAX * after.cores()
 }
 
 /// Maximum CPU demand per core on a node that takes a process evicted for memory. It exceeds 1 because swapping is
 /// worse than waiting for a core.
 const TARGET_DEMAND_PER_CORE_MAX: f64 = 2.0;
-
-/// Swap-in rate above which a node is short of memory, in MiB/s.
-const LOW_MEMORY_SWAP_IN_MIB_S: f64 = 1.0;
-
-/// Percentage of time stalled on memory above which a node is short of memory.
-const LOW_MEMORY_STALL_PERCENT: f64 = 20.0;

@@ -60,8 +60,6 @@ pub struct RankingContext<'a, D> {
     pub distance: &'a D,
     /// Current time.
     pub now: Duration,
-    /// Seconds that a migration must save at least. It is doubled while the cluster migrates too often.
-    pub benefit_min_s: f64,
     /// Policy parameters.
     pub tunables: &'a Tunables,
 }
@@ -74,13 +72,12 @@ pub fn estimate(
     source: &NodeLoad,
     target: &NodeLoad,
     distance: &impl NodeRtt,
-    benefit_min_s: f64,
     tunables: &Tunables,
 ) -> Estimate {
-    let Process { demand, mem_mib, ref affinity, .. } = *process;
+    let Process { demand, mem_mib, dirty_mib_s, ref affinity, .. } = *process;
     let ignored_demand = if process.has_node_to_itself { (source.demand() - demand).max(0.0) } else { 0.0 };
     let source = &source.plus_load(-ignored_demand, 0.0);
-    let remaining_s = predict_remaining_cpu_s(process.cpu_age_s, tunables);
+    let remaining_s = predict_remaining_cpu_s(process.cpu_age_s);
     let after = target.plus_load(demand, mem_mib);
     let here_s = remaining_s * source.slowdown() * affinity.network_slowdown_at(source.node, distance);
     let there_s = remaining_s * after.slowdown() * affinity.network_slowdown_at(target.node, distance);
@@ -90,15 +87,19 @@ pub fn estimate(
     // processes there.
     let is_return_home = target.node == affinity.home && affinity.is_forwarding_bound(source.node, distance);
     let weight = if is_return_home { 0.0 } else { 1.0 };
-    let others_s = tunables.delay_to_others_weight * (here_s * relief - weight * there_s * delay);
+    let others_s = here_s * relief - weight * there_s * delay;
     let scarcity = (after.demand() / after.cores()).min(1.0);
-    let price_s = weight * tunables.last_core_penalty * remaining_s * scarcity * scarcity * scarcity;
-    let (freeze_s, transfer_s, cost_s) = migration_cost(process, tunables);
+    let price_s = weight * remaining_s * scarcity * scarcity * scarcity;
+    let round_s = mem_mib / tunables.bandwidth_mib_s;
+    let transfer_s = PRE_COPY_VOLUME_FACTOR * round_s;
+    // The pages that are dirtied during one round are sent while the process is frozen.
+    let freeze_s = tunables.base_freeze_s + (dirty_mib_s * round_s).min(mem_mib) / tunables.bandwidth_mib_s;
+    let cost_s = freeze_s + tunables.transfer_time_weight * transfer_s;
     let discount = |node: &NodeLoad| node.speed().powf(1.0 - tunables.faster_cpu_discount);
     let benefit_s = here_s * discount(source) - there_s * discount(target) - price_s - freeze_s + others_s;
     // Margin for the measurement error in the run times on the source.
-    let error_s = tunables.load_error_margin * here_s * (1.0 + tunables.delay_to_others_weight * relief);
-    let threshold_s = benefit_min_s + tunables.migration_cost_factor * cost_s + error_s;
+    let error_s = tunables.load_error_margin * here_s * (1.0 + relief);
+    let threshold_s = tunables.benefit_min_s + cost_s + error_s;
     Estimate {
         remaining_s,
         here_s,
@@ -115,23 +116,8 @@ pub fn estimate(
 
 /// Returns the median remaining CPU-seconds of processes that have used `age_s`. Lifetimes follow a Pareto distribution
 /// of shape 1, for which that equals the age (Harchol-Balter and Downey).
-fn predict_remaining_cpu_s(age_s: f64, tunables: &Tunables) -> f64 {
-    age_s.clamp(tunables.remaining_cpu_s_range.0, tunables.remaining_cpu_s_range.1)
-}
-
-/// Returns the freeze time, transfer time and total cost of a migration, in seconds.
-fn migration_cost(process: &Process<'_>, tunables: &Tunables) -> (f64, f64, f64) {
-    let Process { mem_mib, dirty_mib_s, .. } = *process;
-    let bandwidth = tunables.bandwidth_mib_s;
-    let round_s = mem_mib / bandwidth;
-    let transfer_s = PRE_COPY_VOLUME_FACTOR * round_s;
-    if dirty_mib_s < PRE_COPY_DIRTY_RATIO_MAX * bandwidth {
-        let freeze_s = tunables.base_freeze_s + (dirty_mib_s * round_s).min(mem_mib) / bandwidth;
-        (freeze_s, transfer_s, freeze_s + tunables.transfer_time_weight * transfer_s)
-    } else {
-        // Pre-copy would not converge, so count the whole transfer as if the process were frozen for it.
-        (tunables.base_freeze_s, transfer_s, tunables.base_freeze_s + transfer_s)
-    }
+fn predict_remaining_cpu_s(age_s: f64) -> f64 {
+    age_s.clamp(REMAINING_CPU_S_RANGE.0, REMAINING_CPU_S_RANGE.1)
 }
 
 /// Returns up to [`Tunables::target_queries_max`] candidate migrations, best first. The load `source` must include all
@@ -163,14 +149,13 @@ pub fn rank<D: NodeRtt>(
                 add_if_worthwhile(process, source, target, context, &mut proposals);
             }
         }
-        let benefit_upper_bound_s = predict_remaining_cpu_s(process.cpu_age_s, tunables)
+        let benefit_upper_bound_s = predict_remaining_cpu_s(process.cpu_age_s)
             * (source.slowdown()
                 * process.affinity.network_slowdown_at(source.node, context.distance)
                 * (source.speed().powf(1.0 - tunables.faster_cpu_discount)
-                    + tunables.delay_to_others_weight
-                        * source.time_gained_by_departure(process.demand, process.mem_mib))
+                    + source.time_gained_by_departure(process.demand, process.mem_mib))
                 - window_best);
-        if benefit_upper_bound_s <= context.benefit_min_s {
+        if benefit_upper_bound_s <= tunables.benefit_min_s {
             continue;
         }
         for target in context.target_loads.iter().filter(open) {
@@ -198,7 +183,7 @@ fn add_if_worthwhile<D: NodeRtt>(
     if !has_idle_core && process.history.has_recently_left(target.node, context.now, tunables) {
         return;
     }
-    let estimate = estimate(process, source, target, context.distance, context.benefit_min_s, tunables);
+    let estimate = estimate(process, source, target, context.distance, tunables);
     let gain = estimate.benefit_per_cost();
     let index = proposals.partition_point(|better| better.estimate.benefit_per_cost() >= gain);
     if estimate.is_worthwhile() && index < tunables.target_queries_max {
@@ -226,7 +211,8 @@ pub fn admit_process(
 ) -> Result<Estimate, Refusal> {
     let mut confirmed = Estimate::default();
     reservations.admit(request, actual_load, tunables.memory_admit_max, tunables, |reserved_load| {
-        confirmed = estimate(process, source, reserved_load, distance, benefit_min_s, tunables);
+        confirmed =
+            estimate(process, source, reserved_load, distance, &Tunables { benefit_min_s, ..*tunables });
         confirmed.is_worthwhile()
     })?;
     Ok(confirmed)
@@ -239,11 +225,11 @@ pub fn home_and_peer_nodes<'a>(affinities: impl Iterator<Item = Affinity<'a>>) -
     affinities.flat_map(Affinity::home_and_peer_nodes).collect()
 }
 
+/// Minimum and maximum of a process's predicted remaining CPU-seconds.
+pub(super) const REMAINING_CPU_S_RANGE: (f64, f64) = (0.2, 600.0);
+
 /// Fraction of a core that must be free for it to count as idle. Forwarded calls and waiting parents use the rest.
 const IDLE_FRACTION_MIN: f64 = 0.75;
 
 /// Bytes that pre-copy sends per byte of memory, because dirtied pages are sent again. Measured in the lab.
 const PRE_COPY_VOLUME_FACTOR: f64 = 1.15;
-
-/// Pre-copy converges if the dirty rate is below this fraction of the bandwidth.
-const PRE_COPY_DIRTY_RATIO_MAX: f64 = 0.5;

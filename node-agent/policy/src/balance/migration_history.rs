@@ -130,8 +130,8 @@ const PREVIOUS_NODES_MAX: usize = 16;
 /// asked in one search for a target.
 const REFUSING_NODES_MAX: usize = 64;
 
-/// Time after which a process that must leave retries a node that refused it.
-const EVICTION_REFUSAL_BACKOFF: Duration = Duration::from_secs(30);
+/// Time after which a process that must leave is tried again, if a target or its own warden has refused.
+pub const EVICTION_REFUSAL_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Minimum stay on a node before a process can be migrated because of memory pressure.
 const MEMORY_PRESSURE_STAY_MIN: Duration = Duration::from_secs(1);

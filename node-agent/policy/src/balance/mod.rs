@@ -28,10 +28,10 @@
 //!
 //! - The target decides, using its actual load and its reservations.
 //!   - All nodes that see the same stale gossip send their programs to the same node.
-//! - A target's last free cores carry a penalty ([`Tunables::last_core_penalty`]), and only part of the gain from a
+//! - A target's last free cores carry a penalty, and only part of the gain from a
 //!   faster CPU counts ([`Tunables::faster_cpu_discount`]).
 //!   - Long-running programs take the best nodes, and new programs, most of which are short, wait for them.
-//! - The effect on the other processes of both nodes counts ([`Tunables::delay_to_others_weight`]).
+//! - The effect on the other processes of both nodes counts.
 //!   - One program gains what several lose.
 //! - The latency of forwarded calls and of messages to [peers](affinity) counts.
 //!   - A syscall-heavy program migrates to an idle node and spends its time there waiting.
@@ -73,7 +73,6 @@
 
 pub mod adoption;
 pub mod affinity;
-pub mod brake;
 pub mod contention;
 pub mod decision;
 pub mod distance;

@@ -86,7 +86,7 @@ pub const FORWARDED_CALL_CPU_S: f64 = 50e-6;
 const RUNNABLE_TO_CPU_TIME_RATIO: f64 = 4.0;
 
 /// CPU-seconds that any migration costs home.
-const MIGRATION_FIXED_COST_S: f64 = 0.02;
+pub(super) const MIGRATION_FIXED_COST_S: f64 = 0.02;
 
 /// CPU-seconds that home spends to send one MiB of a process's libraries, whose size is [`ASSUMED_LIBRARY_MIB`].
 const LIBRARY_SEND_CPU_S_PER_MIB: f64 = 0.005;
@@ -98,8 +98,8 @@ const KNOWN_PROGRAM_CPU_S_PER_MIB: f64 = 0.001;
 /// slow to send.
 const ASSUMED_LIBRARY_MIB: f64 = 32.0;
 
-/// Minimum ratio of the remaining work to the cost of the migration.
-const WORK_TO_COST_RATIO_MIN: f64 = 3.0;
+/// Minimum ratio of the remaining work to the cost of a migration, or of the first adoptions.
+pub(super) const WORK_TO_COST_RATIO_MIN: f64 = 3.0;
 
 #[cfg(test)]
 mod tests {

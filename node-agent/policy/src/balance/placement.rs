@@ -42,7 +42,7 @@ pub fn cost(program: &Program<'_>, node: &NodeLoad, distance: &impl NodeRtt, tun
     let memory_penalty =
         (after.memory_used_fraction() - tunables.avoid_memory_fraction).max(0.0) * MEMORY_PENALTY_WEIGHT;
     let is_home = node.node == program.affinity.home;
-    let startup_cost = if is_home { 0.0 } else { tunables.remote_startup_s / tunables.assumed_lifetime_s };
+    let startup_cost = if is_home { 0.0 } else { tunables.remote_startup_cost };
     after.slowdown() * (program.affinity.network_slowdown_at(node.node, distance) + others_delay)
         + memory_penalty
         + startup_cost

@@ -52,7 +52,7 @@ impl Profiles {
             return;
         }
         self.clock += 1;
-        if self.programs.len() >= PROFILED_PROGRAMS_MAX && !self.programs.contains_key(key) {
+        if self.programs.len() >= PROGRAMS_MAX && !self.programs.contains_key(key) {
             self.make_room();
         }
         let profile = self.programs.entry(key.to_owned()).or_default();
@@ -113,8 +113,8 @@ const TYPICAL_RUN_MIN_CPU_S: f64 = 0.5;
 /// Number of recent runs kept per program; older runs do not affect the prediction.
 const PROFILE_RUNS_MAX: usize = 20;
 
-/// Maximum number of profiles, for all users together.
-pub const PROFILED_PROGRAMS_MAX: usize = 4096;
+/// Maximum number of programs in each of a home's tables, for all users together.
+pub const PROGRAMS_MAX: usize = 4096;
 
 /// Maximum length of the key that identifies a program's profile, in bytes.
 const KEY_BYTES_MAX: usize = 4096;
@@ -167,10 +167,10 @@ mod tests {
     fn the_store_is_bounded() {
         let mut profiles = Profiles::default();
         profiles.record_run("cc/1000", Run { cpu_s: 1.0, calls_per_cpu_s: 1.0, mem_mib: 1.0 });
-        for program in 0..PROFILED_PROGRAMS_MAX + 10 {
+        for program in 0..PROGRAMS_MAX + 10 {
             profiles.record_run(&program.to_string(), Run { cpu_s: 1.0, calls_per_cpu_s: 1.0, mem_mib: 1.0 });
         }
-        assert_eq!(profiles.programs.len(), PROFILED_PROGRAMS_MAX);
+        assert_eq!(profiles.programs.len(), PROGRAMS_MAX);
         assert_eq!(profiles.runs("0"), 0);
         assert_eq!(profiles.runs("cc/1000"), 1, "another user's profile must stay");
     }

@@ -27,6 +27,11 @@ impl Random {
         (self.next_bits() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
+    /// Returns a factor near 1 for an interval, so that nodes do not do their periodic work at the same moment.
+    pub fn jitter(&mut self) -> f64 {
+        1.0 + JITTER_FRACTION * (2.0 * self.next_fraction() - 1.0)
+    }
+
     /// Returns a uniformly distributed number in `0..bound`.
     ///
     /// # Panics
@@ -62,6 +67,9 @@ impl rand_core::TryRng for Random {
         self.0.try_fill_bytes(bytes)
     }
 }
+
+/// Maximum deviation of periodic work from its schedule, as a fraction of the interval.
+const JITTER_FRACTION: f64 = 0.1;
 
 #[cfg(test)]
 mod tests {

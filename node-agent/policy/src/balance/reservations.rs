@@ -92,7 +92,7 @@ impl Reservations {
             tunables.weighted_migration_count(self.entries.iter().map(|entry| entry.request.mem_mib));
         if !measured.admission.is_open() {
             Err(Refusal::Closed)
-        } else if slots_in_use >= tunables::incoming_migration_limit(measured.cores()) {
+        } else if slots_in_use >= tunables::concurrent_migrations_max(measured.cores()) {
             Err(Refusal::NoSlot)
         } else if actual_load.memory_used_fraction_with(mem_mib) > memory_max {
             Err(Refusal::Memory)

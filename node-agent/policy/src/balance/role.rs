@@ -111,7 +111,7 @@ impl Loading {
         }
         self.code_kib = self.code_kib.max(seen.code_kib);
         let extended_s = self.reading_until_s.max(self.cpu_s)
-            + (seen.reads - self.reads).max(0.0) / LOADING_READS_PER_CPU_S;
+            + (seen.reads - self.reads).max(0.0) / LOADING_CALLS_PER_CPU_S;
         self.reading_until_s = extended_s.min(seen.cpu_s + READING_PAUSE_CPU_S);
         (self.reads, self.cpu_s) = (seen.reads, seen.cpu_s);
         let gap_s = if seen.cpu_s < self.reading_until_s {
@@ -128,6 +128,9 @@ pub const LOADING_CPU_S_MAX: f64 = 10.0;
 
 /// CPU demand, in cores, from which a process counts as busy. Others gain nothing by leaving home.
 pub const BUSY_DEMAND_MIN: f64 = 0.2;
+
+/// CPU demand, in cores, from which threads compute. Below it they only wait, poll or start.
+pub const COMPUTING_DEMAND_MIN: f64 = 0.5;
 
 /// CPU-seconds that a parent must compute on its own before it counts as a worker.
 const OWN_WORK_CPU_S: f64 = 0.5;
@@ -150,8 +153,8 @@ const QUIET_GAP_FRACTION: f64 = 0.25;
 /// The same gap for a process that reads often. Modules of an interpreter and header files are read, not mapped.
 const READING_GAP_CPU_S: f64 = 0.5;
 
-/// Python's imports make about three times as many reads.
-const LOADING_READS_PER_CPU_S: f64 = 500.0;
+/// The rate of reads or other calls from which a process may still be starting. Python's imports make three times as many.
+pub(super) const LOADING_CALLS_PER_CPU_S: f64 = 500.0;
 
 /// CPU-seconds without a read after which a process no longer reads often, however much it has read before.
 const READING_PAUSE_CPU_S: f64 = 0.08;

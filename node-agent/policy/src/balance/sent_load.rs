@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::load::{NodeLoad, NodeNumber};
+use crate::gossip::table::LOAD_ENTRY_TTL;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct SentProcessLoad {
@@ -23,7 +24,7 @@ pub struct RecentlySentLoad {
 impl RecentlySentLoad {
     /// Records that a process or a new program was sent to node `to`.
     pub fn record(&mut self, to: NodeNumber, demand: f64, mem_mib: f64, now: Duration) {
-        self.processes.retain(|sent| now.saturating_sub(sent.sent_at) < SENT_LOAD_RETENTION);
+        self.processes.retain(|sent| now.saturating_sub(sent.sent_at) < LOAD_ENTRY_TTL);
         if self.processes.len() == SENT_PROCESSES_MAX {
             self.processes.remove(0);
         }
@@ -38,9 +39,6 @@ impl RecentlySentLoad {
         since.fold(*load, |load, sent| load.plus_load(sent.demand, sent.mem_mib))
     }
 }
-
-/// Time for which the load sent to a node is remembered; no gossip entry lives longer.
-const SENT_LOAD_RETENTION: Duration = Duration::from_secs(30);
 
 /// Maximum number of sent processes that are remembered; the oldest is dropped first.
 const SENT_PROCESSES_MAX: usize = 256;

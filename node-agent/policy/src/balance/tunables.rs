@@ -10,14 +10,8 @@ pub struct Tunables {
     /// How far the gain from a faster CPU alone is discounted: at 0 it counts fully, at 1 not at all. Tuned by
     /// simulation.
     pub faster_cpu_discount: f64,
-    /// Penalty for taking a node's last free core, as a fraction of the work moved there. Tuned by simulation.
-    pub last_core_penalty: f64,
-    /// Weight of the delay that a process causes other processes, relative to its own time. Tuned by simulation.
-    pub delay_to_others_weight: f64,
     /// Fixed part of the time that a migration must save to be worthwhile, in seconds.
     pub benefit_min_s: f64,
-    /// Multiple of a migration's cost that is added to the time that it must save to be worthwhile.
-    pub migration_cost_factor: f64,
     /// Margin for load measurement error that is added to the required benefit, as a fraction of the time that the
     /// process and those it delays need on the source. Without it, overloaded nodes exchange processes forever. In the
     /// simulator, all values up to the default perform alike.
@@ -31,8 +25,6 @@ pub struct Tunables {
     pub bandwidth_mib_s: f64,
     /// CPU-seconds that a process must have used before it is migrated. Most younger ones exit soon.
     pub cpu_used_min_s: f64,
-    /// Minimum and maximum of a process's predicted remaining CPU-seconds.
-    pub remaining_cpu_s_range: (f64, f64),
     /// Interval between two balancing passes over a node's processes. Tuned by simulation.
     pub balance_interval: Duration,
     /// Minimum time that a process stays on a node after migrating there. Tuned by simulation.
@@ -43,73 +35,50 @@ pub struct Tunables {
     /// Number of other nodes that a balancing decision considers: those with the most recent gossip entries. Tuned by
     /// simulation.
     pub candidate_nodes_max: usize,
-    /// Limit on concurrent large migrations away from a node with few cores. A larger node may send as many as it may
-    /// receive. Tuned by simulation.
-    pub small_node_departures_max: usize,
     /// Time after which an unused reservation expires.
     pub reservation_timeout: Duration,
     /// Maximum number of capacity requests to target nodes for one process. If all are refused, it stays where it is.
     pub target_queries_max: usize,
-    /// Time to start a program on another node, in seconds. Agents replace the default with their measurements.
-    pub remote_startup_s: f64,
-    /// Assumed lifetime of a new program, over which the startup time is amortized, in seconds.
-    pub assumed_lifetime_s: f64,
+    /// Time to start a program on another node, as a fraction of a new program's assumed lifetime: 20 ms of 0.5 s.
+    pub remote_startup_cost: f64,
     /// A program starts on another node only if that costs less than this fraction of the cost at home.
     pub remote_cost_ratio_max: f64,
     /// Memory assumed for a program without a profile, in MiB.
     pub default_memory_mib: f64,
-    /// Memory usage, as a fraction, above which placement avoids a node.
+    /// Memory usage, as a fraction, above which placement avoids a node, and which memory relief, adoption and
+    /// recalls do not exceed.
     pub avoid_memory_fraction: f64,
     /// Memory usage, as a fraction, that no incoming process may push a node above.
     pub memory_admit_max: f64,
-    /// Memory usage, as a fraction, above which a node migrates processes away.
-    pub evict_memory_fraction: f64,
-    /// Maximum memory usage of a target, as a fraction, after it accepts a process that was evicted for memory.
-    pub memory_relief_target_max: f64,
     /// Number of failed migrations after which a process is not migrated for `failure_backoff`.
     pub migration_failures_max: u8,
     /// Time for which a process is not migrated after repeated failures or a refusal.
     pub failure_backoff: Duration,
-    /// Migrations per second and node above which all nodes double the time that a migration must save, to damp
-    /// thrashing.
-    pub migration_rate_max_per_s: f64,
-    /// Window over which migrations are counted for `migration_rate_max_per_s`.
-    pub rate_window: Duration,
 }
 
 impl Default for Tunables {
     fn default() -> Tunables {
         Tunables {
             faster_cpu_discount: 0.5,
-            last_core_penalty: 1.0,
-            delay_to_others_weight: 1.0,
             benefit_min_s: 0.5,
-            migration_cost_factor: 1.0,
             load_error_margin: 0.07,
             base_freeze_s: 0.05,
             transfer_time_weight: 0.25,
             bandwidth_mib_s: 1000.0,
             cpu_used_min_s: 0.5,
-            remaining_cpu_s_range: (0.2, 600.0),
             balance_interval: Duration::from_millis(500),
             min_stay: Duration::from_secs(5),
             no_return_period: Duration::from_secs(60),
             candidate_nodes_max: 128,
-            small_node_departures_max: 2,
             reservation_timeout: Duration::from_secs(5),
             target_queries_max: 16,
-            remote_startup_s: 0.02,
-            assumed_lifetime_s: 0.5,
+            remote_startup_cost: 0.04,
             remote_cost_ratio_max: 0.95,
             default_memory_mib: 256.0,
             avoid_memory_fraction: 0.85,
             memory_admit_max: 0.9,
-            evict_memory_fraction: 0.97,
-            memory_relief_target_max: 0.85,
             migration_failures_max: 5,
             failure_backoff: Duration::from_secs(300),
-            migration_rate_max_per_s: 0.5,
-            rate_window: Duration::from_secs(30),
         }
     }
 }
@@ -123,12 +92,6 @@ impl Tunables {
         Tunables { bandwidth_mib_s: link_mib_s.min(defaults.bandwidth_mib_s), ..defaults }
     }
 
-    /// Returns the seconds that a migration must save while the cluster makes this many per second and node.
-    #[must_use]
-    pub fn required_benefit_s(&self, migrations_per_s: f64) -> f64 {
-        self.benefit_min_s * if migrations_per_s > self.migration_rate_max_per_s { 2.0 } else { 1.0 }
-    }
-
     /// Returns how much migrations of these sizes, in MiB, count against the limit on concurrent migrations. A large
     /// one counts as 1 (one *slot*). Small ones mostly wait for round trips, and count as less.
     pub(super) fn weighted_migration_count(&self, sizes_mib: impl Iterator<Item = f64>) -> f64 {
@@ -139,8 +102,7 @@ impl Tunables {
     /// Returns whether a node may start another migration while those of these sizes, in MiB, are under way.
     #[must_use]
     pub fn may_start_migration(&self, cores: f64, leaving_mib: impl Iterator<Item = f64>) -> bool {
-        self.weighted_migration_count(leaving_mib)
-            < incoming_migration_limit(cores).max(self.small_node_departures_max as f64)
+        self.weighted_migration_count(leaving_mib) < concurrent_migrations_max(cores)
     }
 }
 
@@ -153,13 +115,13 @@ const LARGE_MIGRATION_MIN_S: f64 = 0.1;
 /// scheduled, and its target holds the slot until it has measured the arrival.
 const MIGRATION_WEIGHT_MIN: f64 = 1.0 / 16.0;
 
-/// Returns the maximum number of concurrent large migrations to a node: a quarter of its cores, but at least two.
-pub(super) fn incoming_migration_limit(cores: f64) -> f64 {
-    (cores / 4.0).floor().clamp(2.0, INCOMING_MIGRATIONS_MAX)
+/// Returns the maximum number of concurrent large migrations to or from a node: a quarter of its cores, but at least two.
+pub(super) fn concurrent_migrations_max(cores: f64) -> f64 {
+    (cores / 4.0).floor().clamp(2.0, CONCURRENT_MIGRATIONS_MAX)
 }
 
-/// Maximum number of concurrent large migrations to a node, however many cores it has.
-const INCOMING_MIGRATIONS_MAX: f64 = 64.0;
+/// Maximum number of concurrent large migrations to or from a node, however many cores it has.
+const CONCURRENT_MIGRATIONS_MAX: f64 = 64.0;
 
 #[cfg(test)]
 mod tests {
@@ -176,7 +138,7 @@ mod tests {
     #[test]
     fn a_node_has_a_slot_for_every_four_cores_from_2_to_64() {
         assert_eq!(
-            [1.0, 11.0, 12.0, 255.0, 256.0, 260.0].map(incoming_migration_limit),
+            [1.0, 11.0, 12.0, 255.0, 256.0, 260.0].map(concurrent_migrations_max),
             [2.0, 2.0, 3.0, 63.0, 64.0, 64.0]
         );
     }

@@ -9,7 +9,7 @@ use super::home_shared::{self, AccessLoad};
 use super::load::{NodeLoad, NodeNumber};
 use super::migration::{self, Proposal, RankingContext};
 use super::payback::{self, CandidateUsage};
-use super::role::{BUSY_DEMAND_MIN, Role};
+use super::role::{BUSY_DEMAND_MIN, COMPUTING_DEMAND_MIN, LOADING_CALLS_PER_CPU_S, Role};
 use super::{Random, Tunables, adoption, memory_relief, placement};
 use crate::gossip::LoadEntry;
 
@@ -116,7 +116,7 @@ fn departure(resident: &Resident, node: &Surroundings, tunables: &Tunables) -> R
         let best = node.rank(cause, &[(0, resident)], tunables).first()?.target.node;
         Some(Verdict::Leave(cause, Some(best)))
     };
-    if memory_relief::is_low_on_memory(&node.load, node.pressure, tunables)
+    if node.load.is_low_on_memory()
         && !resident.is_outranked_for_memory
         && let Some(verdict) = leave(Cause::Memory)
     {
@@ -134,7 +134,7 @@ fn departure(resident: &Resident, node: &Surroundings, tunables: &Tunables) -> R
     if !resident.history.may_leave(cause, node.now, tunables) {
         return Err(StayReason::RecentMigration);
     }
-    if cause == Cause::Start && resident.demand < NEW_PROGRAM_DEMAND_MIN {
+    if cause == Cause::Start && resident.demand < COMPUTING_DEMAND_MIN {
         return Err(StayReason::Idle);
     }
     leave(cause).ok_or_else(|| cause_of_low_gain(resident, node).unwrap_or(StayReason::NoGain))
@@ -165,7 +165,7 @@ fn check_behaviour(
 
 /// Names a trait of the process that its user could change. The process stays in any case.
 fn cause_of_low_gain(resident: &Resident, node: &Surroundings) -> Option<StayReason> {
-    let is_wide = resident.demand > node.load.cores().max(1.0) + adoption::WAITING_DEMAND_MIN;
+    let is_wide = resident.demand > node.load.cores().max(1.0) + COMPUTING_DEMAND_MIN;
     if is_wide && resident.as_process(0, node).has_node_to_itself {
         return Some(StayReason::TooWide);
     }
@@ -174,7 +174,7 @@ fn cause_of_low_gain(resident: &Resident, node: &Surroundings) -> Option<StayRea
 
 fn check_shared_memory(resident: &Resident, at_home: &AtHome, node: &Surroundings) -> Result<(), StayReason> {
     let is_starting = at_home.cpu_used_s < WORKER_STARTUP_CPU_S
-        && at_home.recent.is_none_or(|recent| recent.calls_per_cpu_s >= STARTUP_CALLS_PER_CPU_S_MIN);
+        && at_home.recent.is_none_or(|recent| recent.calls_per_cpu_s >= LOADING_CALLS_PER_CPU_S);
     match at_home.shared_memory {
         SharedMemory::Expected | SharedMemory::StaysHome(_) if is_starting => Err(StayReason::StartingWorker),
         SharedMemory::Portable | SharedMemory::Expected => Ok(()),
@@ -229,7 +229,7 @@ impl Surroundings {
         is_free: impl Fn(usize) -> bool,
         tunables: &Tunables,
     ) {
-        if !memory_relief::is_low_on_memory(&self.load, self.pressure, tunables) {
+        if !self.load.is_low_on_memory() {
             return;
         }
         let may_leave = |index: &usize| {
@@ -278,7 +278,6 @@ impl Surroundings {
             home_and_peer_loads: &self.homes_and_peers,
             distance: &self.distance,
             now: self.now,
-            benefit_min_s: tunables.required_benefit_s(self.migrations_per_s),
             tunables,
         };
         let rank = if cause == Cause::Memory { memory_relief::rank } else { migration::rank };
@@ -336,17 +335,11 @@ impl StayReason {
 /// CPU demand, in cores, below which a guest family is idle, so that no node would run it faster.
 const GUEST_DEMAND_MIN: f64 = 0.02;
 
-/// CPU demand, in cores, from which a program may leave before it has reached [`Tunables::cpu_used_min_s`].
-const NEW_PROGRAM_DEMAND_MIN: f64 = 0.5;
-
 /// The rate at which calls would take a fifth of a process's time on a LAN.
 const MANY_CALLS_PER_CPU_S: f64 = 1000.0;
 
 /// CPU-seconds within which a new worker is assumed to have opened its pool's shared memory.
 const WORKER_STARTUP_CPU_S: f64 = 1.0;
-
-/// Call rate from which a new worker is assumed to be still starting. Python's imports make several times as many.
-const STARTUP_CALLS_PER_CPU_S_MIN: f64 = 500.0;
 
 /// A process counts as CPU-bound if it gets at least this fraction of a fair CPU share on its guest.
 const CPU_BOUND_FAIR_SHARE_MIN: f64 = 0.3;

@@ -49,7 +49,7 @@ pub struct LoadEntry {
     pub mem_pressure: u8,
     /// Network utilization, in percent.
     pub nic_percent: u8,
-    /// Number of migrations away from the node in the last 30 s.
+    /// Always 0. Releases up to 0.3.0 report their migrations in the last 30 s here.
     pub moves_30s: u8,
 }
 

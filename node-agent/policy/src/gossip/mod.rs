@@ -147,8 +147,7 @@ impl Gossip {
         if now < due {
             return self.report_if_due(now, own);
         }
-        let jitter = 1.0 + ROUND_JITTER_FRACTION * (2.0 * self.random.next_fraction() - 1.0);
-        self.next_round_at = Some(now + self.settings.interval.mul_f64(jitter));
+        self.next_round_at = Some(now + self.settings.interval.mul_f64(self.random.jitter()));
         self.build_round(now, own)
     }
 
@@ -247,9 +246,6 @@ const ACTIVE_PEERS_MAX: usize = 24;
 
 /// Interval at which one of the peers with which a node gossips is replaced.
 const PEER_REPLACEMENT_INTERVAL: Duration = Duration::from_secs(30);
-
-/// Maximum deviation of a gossip round from its schedule, as a fraction of the interval.
-const ROUND_JITTER_FRACTION: f64 = 0.1;
 
 /// Minimum time between two unscheduled gossip rounds, which announce a sudden change of load.
 const URGENT_ROUND_INTERVAL_MIN: Duration = Duration::from_millis(100);

@@ -27,7 +27,7 @@ impl LoadTable {
     pub fn merge<'a>(&mut self, entries: impl Iterator<Item = &'a LoadEntry>, now: Duration) {
         let now_ms = to_millis(now);
         let previous_len = self.rows.len();
-        for entry in entries.take(ENTRIES_PER_MERGE_MAX) {
+        for entry in entries.take(super::message::LOAD_ENTRIES_MAX) {
             let row = StoredEntry { entry: *entry, created_ms: now_ms - to_millis(entry.age()) };
             if now_ms - row.created_ms > to_millis(LOAD_ENTRY_TTL) {
                 continue;
@@ -115,6 +115,3 @@ pub const LOAD_ENTRIES_MAX: usize = 256;
 
 /// Age after which a node's load entry is discarded.
 pub const LOAD_ENTRY_TTL: Duration = Duration::from_secs(30);
-
-/// Maximum number of entries merged from one message.
-const ENTRIES_PER_MERGE_MAX: usize = 32;

@@ -59,7 +59,7 @@ impl HostedSlots {
             spare_mib = spare_mib.min(limit_mib - mib_of(&|first| first.home != context.me.id));
         }
         let allowance_mib = limit_mib.min(mib_of(&|first| own.contains_key(first)) + share * spare_mib);
-        let slots = if state.is_low_on_memory(&measured) { 0 } else { adoption::slots_to_grant(&load) };
+        let slots = if measured.is_low_on_memory() { 0 } else { adoption::slots_to_grant(&load) };
         Some(SlotGrant { slots, allowance_mib, load: LoadEntry::from_load(&load) })
     }
 

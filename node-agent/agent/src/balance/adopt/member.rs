@@ -65,10 +65,10 @@ impl Member {
         }
         self.was_runnable.then_some(())?;
         let is_small =
-            field(STAT_THREADS_FIELD)? == 1 && (1..=PRIVATE_PAGES_MAX).contains(&private_pages(pid)?);
+            field(procfs::NUM_THREADS_FIELD)? == 1 && (1..=PRIVATE_PAGES_MAX).contains(&private_pages(pid)?);
         let program = self.program.as_ref().filter(|_| is_small).map(|(_, key)| key.clone());
         Some(Computing {
-            process: ProcessId { home, pid, start_ticks: field(STAT_START_TIME_FIELD)? },
+            process: ProcessId { home, pid, start_ticks: field(procfs::START_TIME_FIELD)? },
             cpu: self.cpu,
             program,
         })
@@ -89,7 +89,3 @@ const READ_PAUSE_CPU: Duration = Duration::from_millis(4);
 const COMPUTING_CPU_MIN: Duration = Duration::from_millis(3);
 
 const PRIVATE_PAGES_MAX: u64 = super::PRIVATE_BYTES_MAX >> 12;
-
-/// Fields of `/proc/PID/stat`, see proc_pid_stat(5).
-const STAT_THREADS_FIELD: usize = 20;
-const STAT_START_TIME_FIELD: usize = 22;

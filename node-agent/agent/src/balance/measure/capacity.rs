@@ -129,15 +129,10 @@ fn quota_to_cores(cpu_quota: &str, period: &str) -> Option<f64> {
 /// Returns the number of runnable threads on this machine, excluding the caller. Returns `None` outside the initial PID
 /// namespace, as in a container, where the count would include other nodes.
 pub(super) fn runnable_threads() -> Option<f64> {
-    if !is_in_host_pid_namespace() {
+    if fs::metadata("/proc/self/ns/pid").ok()?.ino() != INIT_PID_NAMESPACE_INODE {
         return None;
     }
     Some(f64::from(procfs::LoadAvg::read()?.runnable_threads.saturating_sub(1)))
-}
-
-/// Returns whether the agent runs in the initial PID namespace. Elsewhere, kernel statistics also cover other nodes.
-pub(super) fn is_in_host_pid_namespace() -> bool {
-    fs::metadata("/proc/self/ns/pid").is_ok_and(|namespace| namespace.ino() == INIT_PID_NAMESPACE_INODE)
 }
 
 /// Measures the speed of one core relative to the [reference](mod@reference) CPU. Takes [`CPU_BENCHMARK_DURATION`] of

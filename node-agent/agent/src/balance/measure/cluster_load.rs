@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use cluster::membership::node_number;
 use machine::clock::unix_ms;
-use policy::balance::brake::MigrationDamper;
 use policy::balance::distance::RttEstimates;
 use policy::balance::sent_load::RecentlySentLoad;
 use policy::balance::{NodeLoad, NodeNumber, Tunables};
@@ -18,7 +17,6 @@ use crate::balance::{Action, Context};
 pub(crate) struct ClusterLoad {
     gossip: Gossip,
     sent: RecentlySentLoad,
-    damper: MigrationDamper,
     distance: RttEstimates,
 }
 
@@ -28,12 +26,7 @@ impl ClusterLoad {
         let incarnation = u32::try_from(unix_ms() / 1000).unwrap_or(u32::MAX);
         let (gossip, distance) =
             (Gossip::new(GossipSettings::default(), me, incarnation, seed), RttEstimates::new(me, 0.0));
-        ClusterLoad {
-            gossip,
-            sent: RecentlySentLoad::default(),
-            damper: MigrationDamper::default(),
-            distance,
-        }
+        ClusterLoad { gossip, sent: RecentlySentLoad::default(), distance }
     }
 
     /// Returns the load of another node, as it was gossiped.
@@ -52,20 +45,18 @@ impl ClusterLoad {
         Some(self.sent.add_unreported(&entry.load().ok()?, entry.age(), now))
     }
 
-    /// Returns those loads of the nodes with the most recent gossip, and their migrations per second and node.
-    pub(crate) fn candidates(&self, now: Duration, tunables: &Tunables) -> (Vec<NodeLoad>, f64) {
+    /// Returns those loads of the nodes with the most recent gossip.
+    pub(crate) fn candidates(&self, now: Duration, tunables: &Tunables) -> Vec<NodeLoad> {
         let entries = self.gossip.table().freshest(now, tunables.candidate_nodes_max);
-        let loads = entries.iter().filter_map(|entry| self.candidate(NodeNumber(entry.node), now));
-        (loads.collect(), self.damper.rate_per_s(now, entries.iter().map(|entry| entry.moves_30s), tunables))
+        entries.iter().filter_map(|entry| self.candidate(NodeNumber(entry.node), now)).collect()
     }
 
     pub(crate) fn distance(&self) -> &RttEstimates {
         &self.distance
     }
 
-    pub(crate) fn own_entry(&self, load: &NodeLoad, now: Duration, tunables: &Tunables) -> LoadEntry {
-        let moves_30s = self.damper.recent_migrations(now, tunables);
-        self.gossip.stamp_own_entry(LoadEntry { moves_30s, ..LoadEntry::from_load(load) })
+    pub(crate) fn own_entry(&self, load: &NodeLoad) -> LoadEntry {
+        self.gossip.stamp_own_entry(LoadEntry::from_load(load))
     }
 
     pub(crate) fn next_round_at(&self) -> Duration {
@@ -112,11 +103,6 @@ impl ClusterLoad {
 
     pub(crate) fn record_sent(&mut self, to: NodeNumber, family: &Measurement, now: Duration) {
         self.sent.record(to, family.demand, family.mem_mib, now);
-    }
-
-    /// Counts a migration away from this node.
-    pub(crate) fn record_migration(&mut self, now: Duration) {
-        self.damper.record_migration(now);
     }
 
     pub(crate) fn forget(&mut self, node: NodeNumber) {

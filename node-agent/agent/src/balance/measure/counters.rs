@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use machine::procfs::{self, TICKS_PER_S, read_small_file};
+use policy::balance::role::COMPUTING_DEMAND_MIN;
 
 use super::meter::FamilyToMeasure;
 use crate::programs::managed::exec_lock;
@@ -40,7 +41,7 @@ impl SchedStats {
     pub(crate) fn demand(self, elapsed_s: f64) -> f64 {
         // The kernel accounts run-queue time only when the wait ends, and omits some of the time spent throttled by a
         // CPU quota.
-        if self.is_runnable && self.sleeps <= CPU_BOUND_SLEEPS_MAX + self.run_ns / CPU_NS_PER_ALLOWED_SLEEP {
+        if self.is_runnable && self.sleeps <= CPU_BOUND_SLEEPS_MAX + self.run_ns / BRIEF_WAKEUP_CPU_NS {
             return 1.0;
         }
         let (ran_s, waited_s) = (ns_to_seconds(self.run_ns), ns_to_seconds(self.wait_ns));
@@ -58,7 +59,7 @@ pub(crate) struct IoCalls {
 
 impl IoCalls {
     pub(super) fn reads(self) -> f64 {
-        to_f64(self.reads)
+        self.reads as f64
     }
 }
 
@@ -105,15 +106,15 @@ impl FamilyCounters {
             if since.demand(elapsed_s) >= COMPUTING_DEMAND_MIN {
                 has_computing_thread = true;
             } else {
-                helper_wakeups += to_f64(own_timeslices).min(HELPER_WAKEUPS_PER_S_MAX * elapsed_s);
+                helper_wakeups += (own_timeslices as f64).min(HELPER_WAKEUPS_PER_S_MAX * elapsed_s);
             }
         }
         let local_wakeups = if has_computing_thread { helper_wakeups } else { 0.0 };
         // A thread that gives up its core before its time slice ends is blocking, usually in a call that is counted as
         // neither a read nor a write.
-        let blocking_calls = (to_f64(timeslices) - local_wakeups - ran_s * LOCAL_SLEEPS_PER_CPU_S).max(0.0);
-        let reads = to_f64(self.io_calls.reads.saturating_sub(calls.reads));
-        let writes = to_f64(self.io_calls.writes.saturating_sub(calls.writes));
+        let blocking_calls = (timeslices as f64 - local_wakeups - ran_s * LOCAL_SLEEPS_PER_CPU_S).max(0.0);
+        let reads = self.io_calls.reads.saturating_sub(calls.reads) as f64;
+        let writes = self.io_calls.writes.saturating_sub(calls.writes) as f64;
         let calls_per_s = (reads + writes + blocking_calls) / elapsed_s;
         FamilyActivity { cpu_s: ran_s, demand, calls_per_s, writes }
     }
@@ -190,19 +191,11 @@ fn read_io_calls(pid: u32) -> Option<IoCalls> {
 }
 
 pub(super) fn ns_to_seconds(nanoseconds: u64) -> f64 {
-    to_f64(nanoseconds) / 1e9
-}
-
-#[expect(clippy::cast_precision_loss, reason = "a load needs no more than 53 bits")]
-fn to_f64(count: u64) -> f64 {
-    count as f64
+    nanoseconds as f64 / 1e9
 }
 
 /// Sleeps per CPU-second that are assumed to be page faults and waits for locks, which are not forwarded.
 const LOCAL_SLEEPS_PER_CPU_S: f64 = 1000.0;
-
-/// Demand, in cores, from which a thread counts as computing.
-const COMPUTING_DEMAND_MIN: f64 = 0.5;
 
 /// Wakeups per second of each thread beside a computing one that are assumed to be timed waits for a lock, which are not
 /// forwarded. A Python thread that waits for the interpreter lock wakes every 5 ms.
@@ -211,11 +204,7 @@ const HELPER_WAKEUPS_PER_S_MAX: f64 = 200.0;
 /// A runnable thread counts as CPU-bound if it slept at most this often between two measurements.
 const CPU_BOUND_SLEEPS_MAX: u64 = 3;
 
-/// For each this many nanoseconds that a thread has run, it may sleep once more than [`CPU_BOUND_SLEEPS_MAX`] and still
-/// count as CPU-bound.
-const CPU_NS_PER_ALLOWED_SLEEP: u64 = 2_000_000;
-
-/// A thread that was asleep at the last measurement must have run this long to count as CPU-bound for being runnable.
+/// A runnable thread that has run for less than this after each sleep is not CPU-bound.
 const BRIEF_WAKEUP_CPU_NS: u64 = 2_000_000;
 
 /// Maximum number of threads per process that are measured individually.
@@ -225,7 +214,7 @@ const MEASURED_THREADS_MAX: usize = 64;
 /// No real PID has this bit.
 pub(super) const WHOLE_PROCESS_KEY_FLAG: u32 = 1 << 31;
 
-pub(super) const PAGES_PER_MIB: f64 = 256.0;
+const PAGES_PER_MIB: f64 = 256.0;
 
 #[cfg(test)]
 mod tests {

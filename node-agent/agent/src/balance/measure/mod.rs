@@ -7,5 +7,4 @@ pub(super) mod families;
 pub(super) mod history;
 pub(super) mod meter;
 pub(super) mod own_load;
-mod pressure;
 mod recent_calls;

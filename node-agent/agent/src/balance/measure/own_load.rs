@@ -3,12 +3,10 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use policy::balance::memory_relief::MemoryPressure;
 use policy::balance::{NodeLoad, NodeNumber};
 use protocol::peer::NodeLoadSample;
 
 use super::capacity::{self, Cpus};
-use super::pressure::MemoryPressureMeter;
 use crate::balance::to_mib;
 use crate::options::BalancingOptions;
 
@@ -29,8 +27,6 @@ pub(crate) struct OwnLoad {
     /// Memory limit and usage of the node's cgroup, in bytes.
     cgroup_limit_and_usage: Option<(u64, u64)>,
     measured_at: Option<Duration>,
-    pressure_meter: MemoryPressureMeter,
-    pressure: MemoryPressure,
 }
 
 impl OwnLoad {
@@ -57,8 +53,6 @@ impl OwnLoad {
             forwarded_call_cores: 0.0,
             cgroup_limit_and_usage: capacity::cgroup_memory(),
             measured_at: None,
-            pressure_meter: MemoryPressureMeter::default(),
-            pressure: MemoryPressure::default(),
         }
     }
 
@@ -73,9 +67,6 @@ impl OwnLoad {
         if !self.shares_machine {
             let others = capacity::runnable_threads().map_or(0.0, |all| (all - managed_threads).max(0.0));
             self.unmanaged_demand += UNMANAGED_DEMAND_EWMA_WEIGHT * (others - self.unmanaged_demand);
-            if capacity::is_in_host_pid_namespace() {
-                self.pressure = self.pressure_meter.read_pressure(now);
-            }
         }
         self.cgroup_limit_and_usage = capacity::cgroup_memory();
         self.cpus = self.configured_cpus.unwrap_or_else(capacity::usable_cpus);
@@ -101,10 +92,6 @@ impl OwnLoad {
         {
             (sample.mem_total_bytes, sample.mem_used_bytes) = memory;
         }
-    }
-
-    pub(crate) fn pressure(&self) -> MemoryPressure {
-        self.pressure
     }
 
     /// Returns the number of hardware threads.

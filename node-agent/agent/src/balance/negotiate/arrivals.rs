@@ -47,17 +47,14 @@ impl Arrivals {
         context: &Context<'_>,
         from: NodeId,
         request: &CapacityRequest,
-        (measured, is_low_on_memory): (NodeLoad, bool),
+        measured: NodeLoad,
         distance: &impl NodeRtt,
         tunables: &Tunables,
     ) -> Result<Estimate, Refusal> {
         let CapacityRequest { usage, cause, source, benefit_min_s, previous_nodes } = request;
         let reported = source.load().ok().filter(|_| usage.process.home == from && usage.is_valid());
         let reported = reported.ok_or(Refusal::InvalidRequest)?;
-        // A node under memory pressure would only pass the family on.
-        if cause.is_load_balancing() && is_low_on_memory {
-            return Err(Refusal::Memory);
-        }
+
         let (now, reservations) = (context.now, &mut self.reservations);
         let history = MigrationHistory::from_previous_nodes(previous_nodes.iter().copied(), now);
         // Cap the demand at this node's cores, so that an inflated request cannot drive away the processes that run
@@ -68,7 +65,7 @@ impl Arrivals {
             (usage.as_migration_input(&history), reported.with_speed_if_similar(&measured));
         // The requester cannot lower the threshold below this node's own minimum.
         let threshold_s = benefit_min_s.max(tunables.benefit_min_s);
-        let mut estimate = migration::estimate(&process, &source, &measured, distance, threshold_s, tunables);
+        let mut estimate = migration::estimate(&process, &source, &measured, distance, tunables);
         match cause {
             Cause::Memory => memory_relief::admit_process(reservations, &wanted, &measured, tunables)?,
             Cause::Benefit => {

@@ -69,15 +69,16 @@ impl Departures {
         self.requested_at.retain(|_, at| now < *at + age);
     }
 
-    /// Forgets the requests that are no longer in progress, and returns the guest families among them.
-    pub(crate) fn take_finished_guests(&mut self, context: &Context<'_>, meter: &Meter) -> Vec<ProcessId> {
+    /// Forgets the requests that are no longer in progress, and returns the guest families among them that are still here.
+    pub(crate) fn take_stalled_guests(&mut self, context: &Context<'_>, meter: &Meter) -> Vec<ProcessId> {
         let is_leaving = |process: &ProcessId, at: Duration| match process.home == context.me.id {
             true => self.negotiations.contains_key(process) || context.is_moving(process),
             false if meter.get(process).is_none() => false,
             false => context.now < at + MIGRATION_START_TIMEOUT || context.is_departing(process),
         };
         let finished = self.requested_at.extract_if(.., |process, at| !is_leaving(process, *at));
-        finished.map(|(process, _)| process).filter(|process| process.home != context.me.id).collect()
+        let is_hosted = |process: &ProcessId| process.home != context.me.id && meter.get(process).is_some();
+        finished.map(|(process, _)| process).filter(is_hosted).collect()
     }
 
     pub(crate) fn await_reply(&mut self, negotiation: TargetNegotiation) {

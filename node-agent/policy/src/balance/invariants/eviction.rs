@@ -71,7 +71,7 @@ fn without_capacity_bodies_go_home_or_wait() {
 fn processes_leave_above_97_percent_of_the_memory_and_arrive_up_to_90() {
     let tunables = Tunables::default();
     let using = |mib| NodeLoad::new(NodeNumber(1), 4.0, 1.0, 10_000.0).unwrap().with_load(0.0, mib).unwrap();
-    let sheds = |mib| memory_relief::is_low_on_memory(&using(mib), MemoryPressure::default(), &tunables);
+    let sheds = |mib| using(mib).is_low_on_memory();
     assert!(!sheds(9699.0) && sheds(9701.0));
     let admit = |mem_mib| {
         let request = ReservationRequest { key: (NodeNumber(7), 1), demand: 1.0, mem_mib, now: seconds(0.0) };
@@ -89,7 +89,7 @@ fn memory_pressure_evicts_the_smallest_sufficient_process() {
     let sized = |number, mem_mib| Process { cpu_age_s: 0.0, mem_mib, ..process(number, affinity, &history) };
     let processes = [sized(1, 100.0), sized(2, 400.0), sized(3, 900.0), sized(4, 6800.0)];
     let here = node(1, 4.0, 1.0).with_load(4.0, 8200.0).unwrap();
-    assert!(memory_relief::is_low_on_memory(&here, MemoryPressure::default(), &tunables));
+    assert!(here.is_low_on_memory());
     let window =
         [node(2, 4.0, 1.0).with_load(3.0, 6000.0).unwrap(), node(3, 4.0, 1.0).with_load(9.0, 0.0).unwrap()];
     let proposals =
@@ -108,10 +108,5 @@ fn memory_pressure_evicts_the_smallest_sufficient_process() {
     };
     assert_eq!((targets(&processes[1..2]), targets(&stuck)), (vec![2, 4], vec![4]));
     let calm = here.with_load(4.0, 7900.0).unwrap();
-    assert!(!memory_relief::is_low_on_memory(&calm, MemoryPressure::default(), &tunables));
-    assert!(memory_relief::is_low_on_memory(
-        &calm,
-        MemoryPressure { swap_in_mib_s: 2.0, ..MemoryPressure::default() },
-        &tunables
-    ));
+    assert!(!calm.is_low_on_memory());
 }

@@ -16,8 +16,7 @@ fn loaded(number: u32, (cores, speed, demand, used_mib): (f64, f64, f64, f64)) -
 fn benefit(here: &NodeLoad, target: &NodeLoad, age_s: f64, mem_mib: f64, affinity: Affinity<'_>) -> f64 {
     let (history, tunables) = (MigrationHistory::default(), Tunables::default());
     let process = Process { cpu_age_s: age_s, mem_mib, ..process(1, affinity, &history) };
-    let estimate =
-        migration::estimate(&process, here, target, &LAN_DISTANCE, tunables.benefit_min_s, &tunables);
+    let estimate = migration::estimate(&process, here, target, &LAN_DISTANCE, &tunables);
     estimate.benefit_s
 }
 
@@ -61,7 +60,7 @@ proptest! {
             let claim = ReservationRequest { key: (NodeNumber(2), number), demand: 1.0, mem_mib, now: seconds(now_s) };
             let _ = reservations.admit(&claim, &target, tunables.memory_admit_max, &tunables, |_| true);
             prop_assert!(reservations.add_to_load(&target, seconds(now_s)).memory_used_fraction() <= tunables.memory_admit_max);
-            prop_assert!(reservations.active_count(seconds(now_s)) as f64 <= tunables::incoming_migration_limit(64.0));
+            prop_assert!(reservations.active_count(seconds(now_s)) as f64 <= tunables::concurrent_migrations_max(64.0));
         }
     }
 

@@ -58,5 +58,5 @@ fn thundering_herd_is_limited_by_slots() {
         )
         .is_ok()
     });
-    assert_eq!(accepted.count() as f64, tunables::incoming_migration_limit(4.0));
+    assert_eq!(accepted.count() as f64, tunables::concurrent_migrations_max(4.0));
 }

@@ -5,7 +5,6 @@ use StayReason::*;
 use super::*;
 use crate::balance::adoption::{OpenGuest, ShortTask};
 use crate::balance::distance::RttEstimates;
-use crate::balance::memory_relief::MemoryPressure;
 use crate::balance::payback::CallRates;
 use crate::balance::profile::PredictedUsage;
 
@@ -24,11 +23,9 @@ fn surroundings() -> Surroundings {
     Surroundings {
         now: Duration::from_secs(1000),
         load: node(HOME, 4.0),
-        pressure: MemoryPressure::default(),
         targets: vec![node(OTHER, 0.0)],
         homes_and_peers: Vec::new(),
         distance,
-        migrations_per_s: 0.0,
         seed: 1,
     }
 }
@@ -112,7 +109,7 @@ fn a_young_program_is_judged_by_its_earlier_runs() {
 fn memory_pressure_overrides_behaviour_but_not_a_pin() {
     let code = |restraint| {
         let verdict = at_home(&[restraint], |_, own, node| {
-            (own.role, node.pressure.stalled_percent) = (Role::Coordinator, 50.0);
+            (own.role, node.load) = (Role::Coordinator, node.load.plus_load(0.0, 880.0));
         });
         verdict.code()
     };
