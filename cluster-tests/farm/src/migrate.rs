@@ -2,8 +2,8 @@
 
 use policy::balance::distance::RttEstimates;
 use policy::balance::facts::{AtHome, Facts, Resident, Restraint, Surroundings};
-use policy::balance::memory_relief;
 use policy::balance::migration::{self, Proposal};
+use policy::balance::reservations::Applicant;
 use policy::balance::{Cause, NodeLoad, Verdict, decide, payback};
 
 use super::baseline::{self, CostModel};
@@ -59,21 +59,12 @@ fn propose_move(world: &mut World<'_>, job: usize, here: &Surroundings, proposal
     let claim = claim(world, from, job, resident.mem_mib);
     let measured = world.machines[to].measured_load();
     let reservations = &mut world.machines[to].reservations;
-    let reply = match proposal.cause {
-        Cause::Memory => memory_relief::admit_process(reservations, &claim, &measured, &tunables),
-        // Simulated jobs are too large to repay a migration while they are new.
-        _ => migration::admit_process(
-            reservations,
-            &claim,
-            &measured,
-            &resident.as_process(proposal.process, here),
-            &here.load,
-            &here.distance,
-            tunables.benefit_min_s,
-            &tunables,
-        )
-        .map(|_| ()),
-    };
+    // Simulated jobs are too large to repay a migration while they are new.
+    let cause = if proposal.cause == Cause::Memory { Cause::Memory } else { Cause::Benefit };
+    let process = resident.as_process(proposal.process, here);
+    let applicant = Applicant { cause, process, source: here.load, benefit_min_s: tunables.benefit_min_s };
+    let reply =
+        reservations.admit_migration(&claim, &measured, &applicant, &here.distance, &tunables).map(drop);
     let accepted = record_reply(world, from, to, &claim, reply);
     if accepted {
         world.start_move(job, to, proposal.cause);

@@ -1,9 +1,11 @@
 //! Initial job placement of each simulated policy.
 
-use policy::balance::placement::{self, PlacementOption, Program};
-use policy::balance::reservations::{Refusal, ReservationRequest};
+use policy::balance::migration::Process;
+use policy::balance::migration_history::MigrationHistory;
+use policy::balance::placement::{self, Program};
+use policy::balance::reservations::{Applicant, Refusal, ReservationRequest};
 use policy::balance::search::{TargetQuery, TargetSearch};
-use policy::balance::{Affinity, NodeLoad};
+use policy::balance::{Affinity, Cause, NodeLoad};
 use policy::gossip::LoadEntry;
 
 use super::baseline::{self, CostModel};
@@ -61,21 +63,30 @@ fn place_by_stretch(world: &mut World<'_>, job: usize) -> usize {
     let program = Program { demand: 1.0, mem_mib, affinity };
     let (candidates, here) = (load_window(world, home), actual_load(world, home));
     let World { tunables, distance, random, .. } = world;
-    let (tunables, distance) = (*tunables, *distance);
+    let (tunables, distance) = (*tunables, distance.clone());
     let offers = placement::rank(&program, &here, &candidates, &distance, random, &tunables);
-    let with_estimate = |offer: &PlacementOption| {
-        (offer.node.node.0 as usize, placement::estimate(offer.home_cost, offer.cost))
+    let offers = offers.iter().map(|(load, estimate)| (load.node.0 as usize, *estimate));
+    let history = &MigrationHistory::default();
+    let process = Process {
+        id: 0,
+        demand: program.demand,
+        cpu_age_s: 0.0,
+        mem_mib,
+        dirty_mib_s: 0.0,
+        affinity,
+        history,
+        has_node_to_itself: false,
     };
-    let mut search = TargetSearch::new(offers.iter().map(with_estimate), tunables.target_queries_max);
+    let mut search = TargetSearch::new(offers, tunables.target_queries_max);
     while let Some(question) = search.next_query() {
         let TargetQuery { node: to, home_estimate: source_estimate, benefit_min_s } = question;
-        let cost_max = placement::acceptable_cost_max(source_estimate.here_s, benefit_min_s);
+        let applicant = Applicant { cause: Cause::Start, process, source: here, benefit_min_s };
         let claim = claim(world, home, job, mem_mib);
         let target = &mut world.machines[to];
         let measured = target.measured_load();
         let reservations = &mut target.reservations;
         let reply =
-            placement::admit(reservations, &claim, &measured, cost_max, &program, &distance, &tunables);
+            reservations.admit_migration(&claim, &measured, &applicant, &distance, &tunables).map(drop);
         if record_reply(world, home, to, &claim, reply) {
             return to;
         }

@@ -4,7 +4,7 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
-use policy::balance::{Affinity, Cause, NodeNumber, Random, Tunables, UniformRtt};
+use policy::balance::{Affinity, Cause, NodeNumber, Random, RttEstimates, Tunables};
 use policy::gossip::{Gossip, GossipRound, GossipSettings, LoadEntry};
 
 use super::machine::{Job, Machine, Stage};
@@ -44,7 +44,7 @@ pub struct World<'a> {
     pub(super) workload: &'a Workload,
     pub(super) policy: Policy,
     pub(super) tunables: Tunables,
-    pub(super) distance: UniformRtt,
+    pub(super) distance: RttEstimates,
     pub(super) machines: Vec<Machine>,
     pub(super) jobs: Vec<Job>,
     pub(super) random: Random,
@@ -118,7 +118,7 @@ impl<'a> World<'a> {
             workload,
             policy,
             tunables: policy.tunables(),
-            distance: UniformRtt(RTT_S),
+            distance: RttEstimates::new(node_number(0), RTT_S),
             jobs: workload.jobs.iter().map(|spec| job(spec.work_s)).collect(),
             random,
             now_s: 0.0,

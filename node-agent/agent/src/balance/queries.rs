@@ -90,7 +90,7 @@ impl Survey<'_> {
         let home: Option<NodeNumber> = (fits && !home.admission.draining).then_some(home.node);
         offers
             .iter()
-            .map(|offer| offer.node.node)
+            .map(|(load, _)| load.node)
             .chain(home)
             .map(|node| context.peers.name_of_number(node))
             .collect()

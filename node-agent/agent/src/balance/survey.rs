@@ -302,7 +302,7 @@ mod tests {
     use std::time::Duration;
 
     use policy::balance::distance::RttEstimates;
-    use policy::balance::{UniformRtt, placement};
+    use policy::balance::placement;
     use transport::NodeId;
 
     use super::*;
@@ -338,7 +338,7 @@ mod tests {
         let (program, source) = (request.usage.as_placement_input(), request.source.load().unwrap());
         assert_eq!(
             request.targets[0].1.here_s,
-            placement::cost(&program, &source, &UniformRtt(0.0), &tunables)
+            placement::cost(&program, &source, &node.distance, &tunables)
         );
     }
 

@@ -2,23 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::distance::RttEstimates;
 use super::load::NodeNumber;
-
-/// Network distance between nodes.
-pub trait NodeRtt {
-    /// Returns the measured round-trip time between two nodes, in seconds.
-    fn rtt_s(&self, a: NodeNumber, b: NodeNumber) -> f64;
-}
-
-/// A [`NodeRtt`] with the same round-trip time, in seconds, between all nodes.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct UniformRtt(pub f64);
-
-impl NodeRtt for UniformRtt {
-    fn rtt_s(&self, _: NodeNumber, _: NodeNumber) -> f64 {
-        self.0
-    }
-}
 
 /// Another process with which a process exchanges messages.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -50,7 +35,7 @@ impl<'a> Affinity<'a> {
     /// Returns the seconds that one CPU-second takes on `node`, including waits for calls and messages. This is 1 if
     /// all are local.
     #[must_use]
-    pub fn network_slowdown_at(&self, node: NodeNumber, distance: &impl NodeRtt) -> f64 {
+    pub fn network_slowdown_at(&self, node: NodeNumber, distance: &RttEstimates) -> f64 {
         let wait = |to: NodeNumber, per_cpu_s: f64| {
             if to == node { 0.0 } else { per_cpu_s.max(0.0) * distance.rtt_s(node, to) }
         };
@@ -60,7 +45,7 @@ impl<'a> Affinity<'a> {
     }
 
     /// Returns whether the process, when on `node`, spends much of its time waiting for forwarded calls.
-    pub(crate) fn is_forwarding_bound(&self, node: NodeNumber, distance: &impl NodeRtt) -> bool {
+    pub(crate) fn is_forwarding_bound(&self, node: NodeNumber, distance: &RttEstimates) -> bool {
         node != self.home && self.calls_per_cpu_s * distance.rtt_s(node, self.home) > FORWARDING_BOUND_WAIT_S
     }
 
@@ -84,7 +69,7 @@ mod tests {
     fn calls_and_messages_take_time_only_across_nodes() {
         let peers = [MessagePeer { node: NodeNumber(2), messages_per_cpu_s: 1000.0 }];
         let affinity = Affinity { home: NodeNumber(1), calls_per_cpu_s: 20_000.0, peers: &peers };
-        let distance = UniformRtt(100e-6);
+        let distance = RttEstimates::new(NodeNumber(1), 100e-6);
         assert!((affinity.network_slowdown_at(NodeNumber(1), &distance) - 1.1).abs() < 1e-9);
         assert!((affinity.network_slowdown_at(NodeNumber(2), &distance) - 3.0).abs() < 1e-9);
         assert!((affinity.network_slowdown_at(NodeNumber(3), &distance) - 3.1).abs() < 1e-9);

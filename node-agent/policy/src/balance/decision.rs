@@ -30,26 +30,6 @@ impl Cause {
     }
 }
 
-/// A node's load at the time of a decision.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct LoadSummary {
-    /// The node's number.
-    pub node: NodeNumber,
-    /// CPU demand, in cores.
-    pub demand: f64,
-    /// Number of cores.
-    pub cores: f64,
-    /// Fraction of the memory that is in use or reserved.
-    pub memory_used_fraction: f64,
-}
-
-impl From<&NodeLoad> for LoadSummary {
-    fn from(load: &NodeLoad) -> LoadSummary {
-        let memory_used_fraction = load.memory_used_fraction();
-        LoadSummary { node: load.node, demand: load.demand(), cores: load.cores(), memory_used_fraction }
-    }
-}
-
 /// Estimated benefit and cost of a migration, in seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Estimate {
@@ -96,11 +76,9 @@ pub struct MigrationDecision {
     /// Reason why a migration was considered.
     pub cause: Cause,
     /// Load of the node on which the process runs.
-    pub source: LoadSummary,
-    /// Load of the target, as known to the source.
-    pub target: LoadSummary,
+    pub source: NodeLoad,
     /// Load that the target itself reported.
-    pub target_reported_load: LoadSummary,
+    pub target: NodeLoad,
     /// The migration's benefit and cost, as estimated by the source node.
     pub source_estimate: Estimate,
     /// The migration's benefit and cost, as estimated by the target node.
@@ -111,16 +89,16 @@ impl MigrationDecision {
     /// Returns the cause in a few words, then `; ` and the figures of both nodes. `name` maps a node number to its name.
     #[must_use]
     pub fn describe(&self, name: impl Fn(NodeNumber) -> String) -> String {
-        let target = &self.target_reported_load;
+        let target = &self.target;
         let (source_name, target_name) = (name(self.source.node), name(target.node));
         let numbers = match self.cause {
             Cause::Memory => {
-                let [source, target] = [&self.source, target].map(|side| 100.0 * side.memory_used_fraction);
+                let [source, target] = [&self.source, target].map(|side| 100.0 * side.memory_used_fraction());
                 format!("memory {source:.0} % full at {source_name}, {target:.0} % with it at {target_name}")
             }
             cause => {
                 let without = if cause == Cause::Start { " without it" } else { "" };
-                let (source, target) = (self.source.format_cpu_load(), target.format_cpu_load());
+                let (source, target) = (format_cpu_load(&self.source), format_cpu_load(target));
                 format!(
                     "load {source} cores at {source_name}{without}, {target} cores with it at {target_name}"
                 )
@@ -148,7 +126,7 @@ impl MigrationDecision {
 
     fn cause_in_words(&self, source: &str) -> String {
         match self.cause {
-            Cause::Benefit if self.source.demand > self.source.cores => format!("{source} is overloaded"),
+            Cause::Benefit if self.source.demand() > self.source.cores() => format!("{source} is overloaded"),
             Cause::Benefit => "it runs faster there".to_owned(),
             Cause::Start => format!("{source} is busy"),
             Cause::Memory => format!("{source} is low on memory"),
@@ -159,12 +137,10 @@ impl MigrationDecision {
     }
 }
 
-impl LoadSummary {
-    /// Formats demand and core count, for example `3.0 on 2`.
-    fn format_cpu_load(&self) -> String {
-        // Show decimals only if the core count is fractional.
-        format!("{:.1} on {}", self.demand, (self.cores * 100.0).round() / 100.0)
-    }
+/// Formats demand and core count, for example `3.0 on 2`.
+fn format_cpu_load(load: &NodeLoad) -> String {
+    // Show decimals only if the core count is fractional.
+    format!("{:.1} on {}", load.demand(), (load.cores() * 100.0).round() / 100.0)
 }
 
 #[cfg(test)]
@@ -174,13 +150,12 @@ mod tests {
     #[test]
     fn the_cause_precedes_the_figures_of_both_nodes() {
         let node = |number| NodeLoad::new(NodeNumber(number), 2.0, 1.0, 1000.0).unwrap();
-        let load = |number, demand| LoadSummary::from(&node(number).with_load(demand, 100.0).unwrap());
+        let load = |number, demand| node(number).with_load(demand, 100.0).unwrap();
         let estimate = |benefit_s| Estimate { benefit_s, threshold_s: 0.56, ..Estimate::default() };
         let decision = MigrationDecision {
             cause: Cause::Benefit,
             source: load(1, 6.0),
-            target: load(2, 0.0),
-            target_reported_load: load(2, 1.5),
+            target: load(2, 1.5),
             source_estimate: estimate(35.12),
             target_estimate: estimate(34.0),
         };

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{NodeNumber, NodeRtt};
+use super::NodeNumber;
 
 /// Round-trip times to the other members, updated once a second. The time between two other nodes is unknown, and is
 /// assumed to be the mean of the measured ones.
@@ -18,7 +18,7 @@ pub struct RttEstimates {
 impl RttEstimates {
     /// Creates the estimates of the node `me`, which assumes `rtt_s` until its first update.
     #[must_use]
-    pub fn new(me: NodeNumber, rtt_s: f64) -> RttEstimates {
+    pub const fn new(me: NodeNumber, rtt_s: f64) -> RttEstimates {
         RttEstimates { me, rtts_from_here_s: Vec::new(), mean_rtt_s: rtt_s }
     }
 
@@ -38,10 +38,10 @@ impl RttEstimates {
     pub fn nearest_rtt_s(&self) -> f64 {
         self.rtts_from_here_s.iter().map(|(_, rtt_s)| *rtt_s).reduce(f64::min).unwrap_or(0.0)
     }
-}
 
-impl NodeRtt for RttEstimates {
-    fn rtt_s(&self, a: NodeNumber, b: NodeNumber) -> f64 {
+    /// Returns the round-trip time between two nodes, in seconds.
+    #[must_use]
+    pub fn rtt_s(&self, a: NodeNumber, b: NodeNumber) -> f64 {
         let other = if a == self.me { b } else { a };
         let is_known = a == self.me || b == self.me;
         let measured = self.rtts_from_here_s.iter().find(|(node, _)| is_known && *node == other);

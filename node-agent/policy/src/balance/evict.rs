@@ -8,7 +8,8 @@
 
 use std::collections::BTreeSet;
 
-use super::affinity::{Affinity, NodeRtt};
+use super::affinity::Affinity;
+use super::distance::RttEstimates;
 use super::load::{NodeLoad, NodeNumber};
 use super::tunables::Tunables;
 
@@ -25,20 +26,6 @@ pub struct Evictee<'a> {
     pub affinity: Affinity<'a>,
 }
 
-/// An output of the eviction state machine, for the caller to act on.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Action {
-    /// Migrate a body to another node.
-    Move {
-        /// ID of the body.
-        number: u64,
-        /// Target node; the body's home if no other node has capacity.
-        to: NodeNumber,
-    },
-    /// All bodies have left.
-    ReportNodeEmpty,
-}
-
 /// The progress of migrating all processes away from a node that is drained or needed by its owner.
 #[derive(Clone, Debug)]
 pub struct Eviction {
@@ -46,15 +33,13 @@ pub struct Eviction {
     migrating_ids: Vec<u64>,
     /// Bodies whose last migration failed, and which are sent straight home next.
     ids_to_send_home: BTreeSet<u64>,
-    /// Whether the node had no body to evict at the last tick, so that this is reported only once.
-    was_node_empty: bool,
 }
 
 impl Eviction {
     /// Starts evicting `node`. The caller must have closed the node to new processes and announced that.
     #[must_use]
     pub fn new(node: NodeNumber) -> Eviction {
-        Eviction { node, migrating_ids: Vec::new(), ids_to_send_home: BTreeSet::new(), was_node_empty: false }
+        Eviction { node, migrating_ids: Vec::new(), ids_to_send_home: BTreeSet::new() }
     }
 
     /// Returns the IDs of the bodies that are currently migrating.
@@ -77,16 +62,16 @@ impl Eviction {
         }
     }
 
-    /// Chooses the migrations to start now; it is called periodically. `bodies` are those that must leave this node,
+    /// Returns the ID and the target of each body that migrates now. `bodies` are those that must leave this node,
     /// and `nodes` are the loads of the other nodes, including the bodies' homes.
     pub fn start_migrations(
         &mut self,
         bodies: &[Evictee<'_>],
         nodes: &[NodeLoad],
-        distance: &impl NodeRtt,
+        distance: &RttEstimates,
         tunables: &Tunables,
-    ) -> Vec<Action> {
-        let mut actions = Vec::new();
+    ) -> Vec<(u64, NodeNumber)> {
+        let mut moves = Vec::new();
         let mut waiting: Vec<_> =
             bodies.iter().filter(|body| !self.migrating_ids.contains(&body.id)).collect();
         waiting.sort_by(|a, b| a.mem_mib.total_cmp(&b.mem_mib).then(a.id.cmp(&b.id)));
@@ -99,15 +84,11 @@ impl Eviction {
             if let Some(index) = self.choose_target(body, &nodes, distance, tunables) {
                 nodes[index] = nodes[index].plus_load(body.demand, body.mem_mib);
                 self.migrating_ids.push(body.id);
-                actions.push(Action::Move { number: body.id, to: nodes[index].node });
+                moves.push((body.id, nodes[index].node));
             }
         }
-        let empty = bodies.is_empty() && self.migrating_ids.is_empty();
-        if empty && !self.was_node_empty {
-            actions.push(Action::ReportNodeEmpty);
-        }
-        self.was_node_empty = empty;
-        actions
+
+        moves
     }
 
     /// Returns the index of the fastest node with capacity for `body`, or else of its home, which always accepts its
@@ -116,7 +97,7 @@ impl Eviction {
         &self,
         body: &Evictee<'_>,
         nodes: &[NodeLoad],
-        distance: &impl NodeRtt,
+        distance: &RttEstimates,
         tunables: &Tunables,
     ) -> Option<usize> {
         let home = nodes.iter().position(|node| node.node == body.affinity.home && node.node != self.node);

@@ -7,18 +7,20 @@ mod properties;
 mod reservations;
 
 use super::Random;
-use super::affinity::{Affinity, MessagePeer, UniformRtt};
+use super::affinity::{Affinity, MessagePeer};
 use super::decision::Cause;
-use super::evict::{Action, CONCURRENT_EVICTIONS_MAX, Evictee, Eviction};
+use super::distance::RttEstimates;
+use super::evict::{CONCURRENT_EVICTIONS_MAX, Evictee, Eviction};
+use super::facts::Surroundings;
 use super::load::{AdmissionState, NodeLoad, NodeNumber};
 use super::memory_relief;
-use super::migration::{self, Process, RankingContext};
+use super::migration::{self, Process};
 use super::migration_history::MigrationHistory;
 use super::placement::{self, Program};
-use super::reservations::{Refusal, ReservationRequest, Reservations};
+use super::reservations::{Applicant, Refusal, ReservationRequest, Reservations};
 use super::tunables::{self, Tunables};
 
-const LAN_DISTANCE: UniformRtt = UniformRtt(100e-6);
+static LAN_DISTANCE: RttEstimates = RttEstimates::new(NodeNumber(0), 100e-6);
 
 fn seconds(seconds: f64) -> Duration {
     Duration::from_secs_f64(seconds)
@@ -42,19 +44,18 @@ fn process<'a>(number: u64, affinity: Affinity<'a>, history: &'a MigrationHistor
     }
 }
 
-fn rank_context<'a>(
-    window: &'a [NodeLoad],
-    affine_nodes: &'a [NodeLoad],
+fn surroundings(
+    load: &NodeLoad,
+    window: &[NodeLoad],
+    affine_nodes: &[NodeLoad],
     now: Duration,
-    tunables: &'a Tunables,
-) -> RankingContext<'a, UniformRtt> {
-    RankingContext {
-        target_loads: window,
-        home_and_peer_loads: affine_nodes,
-        distance: &LAN_DISTANCE,
-        now,
-        tunables,
-    }
+) -> Surroundings {
+    let (targets, homes_and_peers) = (window.to_vec(), affine_nodes.to_vec());
+    Surroundings { now, load: *load, targets, homes_and_peers, distance: LAN_DISTANCE.clone(), seed: 1 }
+}
+
+fn for_benefit(process: Process<'_>, source: NodeLoad) -> Applicant<'_> {
+    Applicant { cause: Cause::Benefit, process, source, benefit_min_s: 0.0 }
 }
 
 /// Returns the best target for `process` when it is the only candidate on its node.
@@ -66,7 +67,7 @@ fn best_target(
     now: Duration,
 ) -> Option<u32> {
     let tunables = Tunables::default();
-    let proposals = migration::rank(here, &[process], &rank_context(window, affine_nodes, now, &tunables));
+    let proposals = migration::rank(&surroundings(here, window, affine_nodes, now), &[process], &tunables);
     proposals.first().map(|proposal| proposal.target.node.0)
 }
 
@@ -128,7 +129,7 @@ fn measurement_error_causes_no_migration() {
     let (history, affinity) = (MigrationHistory::default(), Affinity::home_only(NodeNumber(1)));
     let process = process(1, affinity, &history);
     let migrates = |tunables: &Tunables| {
-        !migration::rank(&here, &[process], &rank_context(&[target], &[], seconds(100.0), tunables))
+        !migration::rank(&surroundings(&here, &[target], &[], seconds(100.0)), &[process], tunables)
             .is_empty()
     };
     assert!(!migrates(&Tunables::default()));
@@ -181,25 +182,21 @@ fn last_migration_tick(speeds: &[f64], processes: usize, stale_ticks: usize, tic
                 })
                 .collect();
             let proposals = migration::rank(
-                &actual_load[number],
+                &surroundings(&actual_load[number], stale_loads, &actual_load[..1], now),
                 &here,
-                &rank_context(stale_loads, &actual_load[..1], now, &tunables),
+                &tunables,
             );
             let accepted = proposals.iter().find_map(|proposal| {
                 let mover = here.iter().find(|process| process.id == proposal.process)?;
                 let to = proposal.target.node.0 as usize;
                 let request =
                     ReservationRequest { key: (NodeNumber(0), mover.id), demand: 1.0, mem_mib: 50.0, now };
-                let (from, limit) = (&actual_load[number], tunables.benefit_min_s);
-                let mut reservations = Reservations::default();
-                let reply = migration::admit_process(
-                    &mut reservations,
+                let applicant = for_benefit(*mover, actual_load[number]);
+                let reply = Reservations::default().admit_migration(
                     &request,
                     &actual_load[to],
-                    mover,
-                    from,
+                    &applicant,
                     &LAN_DISTANCE,
-                    limit,
                     &tunables,
                 );
                 reply.ok().map(|_| (usize::try_from(mover.id).unwrap(), to))

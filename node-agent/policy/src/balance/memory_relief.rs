@@ -1,10 +1,9 @@
 //! Migrates processes away from a node that is running out of memory, regardless of its CPU load.
 
-use super::affinity::NodeRtt;
 use super::decision::Cause;
+use super::facts::Surroundings;
 use super::load::{LOW_MEMORY_FRACTION, NodeLoad};
-use super::migration::{Process, Proposal, RankingContext, estimate};
-use super::reservations::{Refusal, ReservationRequest, Reservations};
+use super::migration::{Process, Proposal, estimate};
 use super::tunables::Tunables;
 
 /// Returns the processes that are considered for freeing memory: those that free enough, smallest first, and then the others,
@@ -30,29 +29,25 @@ pub fn candidates<T>(
 /// largest. Each process is paired with the targets that have capacity for it, best first. At most
 /// [`Tunables::target_queries_max`] processes and as many targets per process are returned.
 #[must_use]
-pub fn rank<D: NodeRtt>(
-    source: &NodeLoad,
-    processes: &[Process<'_>],
-    context: &RankingContext<'_, D>,
-) -> Vec<Proposal> {
-    let tunables = context.tunables;
-    let movable = |process: &&Process<'_>| process.history.may_leave(Cause::Memory, context.now, tunables);
+pub fn rank(here: &Surroundings, processes: &[Process<'_>], tunables: &Tunables) -> Vec<Proposal> {
+    let source = &here.load;
+    let movable = |process: &&Process<'_>| process.history.may_leave(Cause::Memory, here.now, tunables);
     let leaving =
         candidates(source, processes.iter().filter(movable).collect(), |process| process.mem_mib, tunables);
     // A home or a peer's node may also be in the window; do not list it twice.
-    let is_unseen = |node: &&NodeLoad| !context.target_loads.iter().any(|seen| seen.node == node.node);
-    let affine_nodes = context.home_and_peer_loads.iter().filter(is_unseen);
+    let is_unseen = |node: &&NodeLoad| !here.targets.iter().any(|seen| seen.node == node.node);
+    let affine_nodes = here.homes_and_peers.iter().filter(is_unseen);
     let open = |target: &&NodeLoad| target.node != source.node && target.admission.is_open();
-    let open: Vec<&NodeLoad> = context.target_loads.iter().chain(affine_nodes).filter(open).collect();
+    let open: Vec<&NodeLoad> = here.targets.iter().chain(affine_nodes).filter(open).collect();
     let mut proposals = Vec::new();
     for process in leaving {
         let propose = |target: &NodeLoad| {
-            let mut estimate = estimate(process, source, target, context.distance, tunables);
+            let mut estimate = estimate(process, source, target, &here.distance, tunables);
             estimate.threshold_s = f64::NEG_INFINITY;
             Proposal { process: process.id, cause: Cause::Memory, target: *target, estimate }
         };
         let targets = open.iter().copied().filter(|target| {
-            process.history.may_go_to(target.node, Cause::Memory, context.now, tunables)
+            process.history.may_go_to(target.node, Cause::Memory, here.now, tunables)
                 && has_capacity(target, process.demand, process.mem_mib, tunables)
         });
         let mut options: Vec<Proposal> = targets.map(propose).collect();
@@ -62,22 +57,7 @@ pub fn rank<D: NodeRtt>(
     proposals
 }
 
-/// Decides at the target whether to accept a process that was evicted for memory, and reserves capacity if so.
-///
-/// # Errors
-/// Returns the reason if the target refuses.
-pub fn admit_process(
-    reservations: &mut Reservations,
-    request: &ReservationRequest,
-    actual_load: &NodeLoad,
-    tunables: &Tunables,
-) -> Result<(), Refusal> {
-    reservations.admit(request, actual_load, tunables.avoid_memory_fraction, tunables, |reserved_load| {
-        has_capacity(reserved_load, request.demand, request.mem_mib, tunables)
-    })
-}
-
-fn has_capacity(target: &NodeLoad, demand: f64, mem_mib: f64, tunables: &Tunables) -> bool {
+pub(super) fn has_capacity(target: &NodeLoad, demand: f64, mem_mib: f64, tunables: &Tunables) -> bool {
     let after = target.plus_load(demand, mem_mib);
     after.memory_used_fraction() <= tunables.avoid_memory_fraction
         && after.demand() <= TARGET_DEMAND_PER_CORE_MAX * after.cores()

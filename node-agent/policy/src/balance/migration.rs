@@ -5,13 +5,13 @@
 //! penalty for the target's last free cores, plus the net effect on the other processes of both nodes.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use super::affinity::{Affinity, NodeRtt};
+use super::affinity::Affinity;
 use super::decision::{Cause, Estimate};
+use super::distance::RttEstimates;
+use super::facts::Surroundings;
 use super::load::{NodeLoad, NodeNumber};
 use super::migration_history::MigrationHistory;
-use super::reservations::{Refusal, ReservationRequest, Reservations};
 use super::tunables::Tunables;
 
 /// A process on this node that is a candidate for migration.
@@ -48,22 +48,6 @@ pub struct Proposal {
     pub estimate: Estimate,
 }
 
-/// What the ranking of candidate migrations needs besides the local node and its processes.
-#[derive(Debug)]
-pub struct RankingContext<'a, D> {
-    /// Loads of the candidate targets: the other nodes whose gossip is most recent.
-    pub target_loads: &'a [NodeLoad],
-    /// Loads of the processes' homes and of the nodes that they communicate with. These are always candidate targets,
-    /// and may also be in `target_loads`.
-    pub home_and_peer_loads: &'a [NodeLoad],
-    /// Round-trip times between nodes.
-    pub distance: &'a D,
-    /// Current time.
-    pub now: Duration,
-    /// Policy parameters.
-    pub tunables: &'a Tunables,
-}
-
 /// Estimates the benefit and cost of migrating `process` from `source`, whose load includes it, to `target`, whose load
 /// does not.
 #[must_use]
@@ -71,7 +55,7 @@ pub fn estimate(
     process: &Process<'_>,
     source: &NodeLoad,
     target: &NodeLoad,
-    distance: &impl NodeRtt,
+    distance: &RttEstimates,
     tunables: &Tunables,
 ) -> Estimate {
     let Process { demand, mem_mib, dirty_mib_s, ref affinity, .. } = *process;
@@ -120,70 +104,65 @@ fn predict_remaining_cpu_s(age_s: f64) -> f64 {
     age_s.clamp(REMAINING_CPU_S_RANGE.0, REMAINING_CPU_S_RANGE.1)
 }
 
-/// Returns up to [`Tunables::target_queries_max`] candidate migrations, best first. The load `source` must include all
+/// Returns up to [`Tunables::target_queries_max`] candidate migrations, best first. The load of `here` must include all
 /// of `processes`.
 #[must_use]
-pub fn rank<D: NodeRtt>(
-    source: &NodeLoad,
-    processes: &[Process<'_>],
-    context: &RankingContext<'_, D>,
-) -> Vec<Proposal> {
-    let tunables = context.tunables;
+pub fn rank(here: &Surroundings, processes: &[Process<'_>], tunables: &Tunables) -> Vec<Proposal> {
+    let source = &here.load;
     let open = |node: &&NodeLoad| node.admission.is_open() && node.node != source.node;
     // Lower bound on the time that any node in the window needs for one CPU-second.
     let discounted =
         |node: &NodeLoad| node.slowdown() * node.speed().powf(1.0 - tunables.faster_cpu_discount);
-    let window_best = context.target_loads.iter().filter(open).map(discounted).fold(f64::INFINITY, f64::min);
+    let window_best = here.targets.iter().filter(open).map(discounted).fold(f64::INFINITY, f64::min);
     let mut proposals = Vec::with_capacity(tunables.target_queries_max + 1);
     for process in processes {
         let eligible = process.cpu_age_s >= tunables.cpu_used_min_s
-            && process.history.may_leave(Cause::Benefit, context.now, tunables);
+            && process.history.may_leave(Cause::Benefit, here.now, tunables);
         if !eligible {
             continue;
         }
-        let load_of = |number| context.home_and_peer_loads.iter().find(|node| node.node == number);
+        let load_of = |number| here.homes_and_peers.iter().find(|node| node.node == number);
         let affine_nodes: Vec<&NodeLoad> =
             process.affinity.home_and_peer_nodes().filter_map(load_of).collect();
         for target in &affine_nodes {
             if open(target) || (target.node == process.affinity.home && target.node != source.node) {
-                add_if_worthwhile(process, source, target, context, &mut proposals);
+                add_if_worthwhile(process, here, target, tunables, &mut proposals);
             }
         }
         let benefit_upper_bound_s = predict_remaining_cpu_s(process.cpu_age_s)
             * (source.slowdown()
-                * process.affinity.network_slowdown_at(source.node, context.distance)
+                * process.affinity.network_slowdown_at(source.node, &here.distance)
                 * (source.speed().powf(1.0 - tunables.faster_cpu_discount)
                     + source.time_gained_by_departure(process.demand, process.mem_mib))
                 - window_best);
         if benefit_upper_bound_s <= tunables.benefit_min_s {
             continue;
         }
-        for target in context.target_loads.iter().filter(open) {
+        for target in here.targets.iter().filter(open) {
             if !affine_nodes.iter().any(|node| node.node == target.node) {
-                add_if_worthwhile(process, source, target, context, &mut proposals);
+                add_if_worthwhile(process, here, target, tunables, &mut proposals);
             }
         }
     }
     proposals
 }
 
-fn add_if_worthwhile<D: NodeRtt>(
+fn add_if_worthwhile(
     process: &Process<'_>,
-    source: &NodeLoad,
+    here: &Surroundings,
     target: &NodeLoad,
-    context: &RankingContext<'_, D>,
+    tunables: &Tunables,
     proposals: &mut Vec<Proposal>,
 ) {
-    let tunables = context.tunables;
     let fits = target.memory_used_fraction_with(process.mem_mib) <= tunables.memory_admit_max;
-    if !fits || !process.history.may_go_to(target.node, Cause::Benefit, context.now, tunables) {
+    if !fits || !process.history.may_go_to(target.node, Cause::Benefit, here.now, tunables) {
         return;
     }
     let has_idle_core = target.cores() - target.demand() >= IDLE_FRACTION_MIN * target.cores().min(1.0);
-    if !has_idle_core && process.history.has_recently_left(target.node, context.now, tunables) {
+    if !has_idle_core && process.history.has_recently_left(target.node, here.now, tunables) {
         return;
     }
-    let estimate = estimate(process, source, target, context.distance, tunables);
+    let estimate = estimate(process, &here.load, target, &here.distance, tunables);
     let gain = estimate.benefit_per_cost();
     let index = proposals.partition_point(|better| better.estimate.benefit_per_cost() >= gain);
     if estimate.is_worthwhile() && index < tunables.target_queries_max {
@@ -191,31 +170,6 @@ fn add_if_worthwhile<D: NodeRtt>(
         proposals.insert(index, proposal);
         proposals.truncate(tunables.target_queries_max);
     }
-}
-
-/// Decides at the target whether to accept a load-balancing migration, and reserves capacity if so. Uses the target's
-/// actual load and the load that the source reported.
-///
-/// # Errors
-/// Returns the reason if the target refuses.
-#[expect(clippy::too_many_arguments, reason = "needs the figures of both nodes")]
-pub fn admit_process(
-    reservations: &mut Reservations,
-    request: &ReservationRequest,
-    actual_load: &NodeLoad,
-    process: &Process<'_>,
-    source: &NodeLoad,
-    distance: &impl NodeRtt,
-    benefit_min_s: f64,
-    tunables: &Tunables,
-) -> Result<Estimate, Refusal> {
-    let mut confirmed = Estimate::default();
-    reservations.admit(request, actual_load, tunables.memory_admit_max, tunables, |reserved_load| {
-        confirmed =
-            estimate(process, source, reserved_load, distance, &Tunables { benefit_min_s, ..*tunables });
-        confirmed.is_worthwhile()
-    })?;
-    Ok(confirmed)
 }
 
 /// Returns the nodes that are always candidate targets for these processes: their homes and the nodes of the processes

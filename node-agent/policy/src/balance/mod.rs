@@ -101,8 +101,9 @@ mod verdict;
 #[cfg(test)]
 mod invariants;
 
-pub use affinity::{Affinity, MessagePeer, NodeRtt, UniformRtt};
+pub use affinity::{Affinity, MessagePeer};
 pub use decision::{Cause, MigrationDecision};
+pub use distance::RttEstimates;
 pub use load::{AdmissionState, InvalidLoad, NodeLoad, NodeNumber};
 pub use random::Random;
 pub use tunables::Tunables;

@@ -4,11 +4,11 @@
 //! calls, plus the delay to the processes already there. Asking the target for its actual load, and letting it refuse,
 //! gains more than any refinement of this formula could.
 
-use super::affinity::{Affinity, NodeRtt};
+use super::affinity::Affinity;
 use super::decision::Estimate;
+use super::distance::RttEstimates;
 use super::load::NodeLoad;
 use super::random::Random;
-use super::reservations::{Refusal, ReservationRequest, Reservations};
 use super::tunables::Tunables;
 
 /// A program about to start.
@@ -22,20 +22,9 @@ pub struct Program<'a> {
     pub affinity: Affinity<'a>,
 }
 
-/// A candidate node for a new program.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct PlacementOption {
-    /// Load of the node as known here, without the program.
-    pub node: NodeLoad,
-    /// Cost of running the program on `node`, in seconds per CPU-second of work.
-    pub cost: f64,
-    /// Cost of running the program at home, in seconds per CPU-second of work.
-    pub home_cost: f64,
-}
-
 /// Returns the cost of running the program on `node`, in seconds per CPU-second.
 #[must_use]
-pub fn cost(program: &Program<'_>, node: &NodeLoad, distance: &impl NodeRtt, tunables: &Tunables) -> f64 {
+pub fn cost(program: &Program<'_>, node: &NodeLoad, distance: &RttEstimates, tunables: &Tunables) -> f64 {
     let after = node.plus_load(program.demand, program.mem_mib);
     let others_delay = DELAY_TO_OTHERS_WEIGHT
         * node.delay_caused_by_arrival(program.demand, program.mem_mib).min(DELAY_TO_OTHERS_COST_MAX);
@@ -48,8 +37,8 @@ pub fn cost(program: &Program<'_>, node: &NodeLoad, distance: &impl NodeRtt, tun
         + startup_cost
 }
 
-/// Returns up to [`Tunables::target_queries_max`] nodes to ask, best first. If there are none, the program starts at
-/// home.
+/// Returns up to [`Tunables::target_queries_max`] nodes to ask, best first, each with its [`estimate`]. If there are
+/// none, the program starts at home.
 ///
 /// Ties for the best node are broken at random, so that nodes that start programs at the same time do not all choose
 /// the same target.
@@ -58,55 +47,37 @@ pub fn rank(
     program: &Program<'_>,
     home: &NodeLoad,
     candidates: &[NodeLoad],
-    distance: &impl NodeRtt,
+    distance: &RttEstimates,
     random: &mut Random,
     tunables: &Tunables,
-) -> Vec<PlacementOption> {
+) -> Vec<(NodeLoad, Estimate)> {
     let home_cost = cost(program, home, distance, tunables);
-    let mut options: Vec<PlacementOption> = candidates
+    let mut options: Vec<(NodeLoad, Estimate)> = candidates
         .iter()
         .filter(|node| node.admission.is_open() && node.node != home.node)
         .filter(|node| node.memory_used_fraction_with(program.mem_mib) <= tunables.memory_admit_max)
-        .map(|node| PlacementOption { node: *node, cost: cost(program, node, distance, tunables), home_cost })
-        .filter(|option| option.cost < tunables.remote_cost_ratio_max * home_cost)
+        .map(|node| (*node, estimate(home_cost, cost(program, node, distance, tunables))))
+        .filter(|(_, option)| option.there_s < tunables.remote_cost_ratio_max * home_cost)
         .collect();
     // Reservoir-sample the nodes within 1 % of the best, so that each is equally likely to be asked first.
-    let best_cost = options.iter().map(|option| option.cost).fold(f64::INFINITY, f64::min);
+    let best_cost = options.iter().map(|(_, option)| option.there_s).fold(f64::INFINITY, f64::min);
     let mut first = None;
-    for (index, tied) in options.iter().filter(|option| option.cost <= best_cost * TIE_RATIO).enumerate() {
+    for (index, tied) in
+        options.iter().filter(|(_, option)| option.there_s <= best_cost * TIE_RATIO).enumerate()
+    {
         if random.below(index + 1) == 0 {
             first = Some(*tied);
         }
     }
     let Some(first) = first else { return Vec::new() };
-    options.retain(|option| option.node.node != first.node.node);
-    options.sort_by(|a, b| a.cost.total_cmp(&b.cost));
+    options.retain(|(node, _)| node.node != first.0.node);
+    options.sort_by(|(_, a), (_, b)| a.there_s.total_cmp(&b.there_s));
     std::iter::once(first).chain(options).take(tunables.target_queries_max).collect()
-}
-
-/// Decides at the target whether to accept a new program, and reserves capacity if so. At the target's actual load the
-/// cost must not exceed `cost_max`.
-///
-/// # Errors
-/// Returns the reason if the target refuses.
-pub fn admit(
-    reservations: &mut Reservations,
-    request: &ReservationRequest,
-    actual_load: &NodeLoad,
-    cost_max: f64,
-    program: &Program<'_>,
-    distance: &impl NodeRtt,
-    tunables: &Tunables,
-) -> Result<(), Refusal> {
-    reservations.admit(request, actual_load, tunables.memory_admit_max, tunables, |reserved_load| {
-        cost(program, reserved_load, distance, tunables) <= cost_max
-    })
 }
 
 /// Returns the highest cost, in seconds per CPU-second, at which a target may accept a new program that costs
 /// `home_cost` at home and must save `benefit_min_s` by leaving.
-#[must_use]
-pub fn acceptable_cost_max(home_cost: f64, benefit_min_s: f64) -> f64 {
+pub(super) fn acceptable_cost_max(home_cost: f64, benefit_min_s: f64) -> f64 {
     (TARGET_TO_HOME_COST_MAX * home_cost).min(home_cost - benefit_min_s)
 }
 
@@ -144,7 +115,7 @@ const TARGET_TO_HOME_COST_MAX: f64 = 0.97;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::balance::{NodeNumber, UniformRtt};
+    use crate::balance::NodeNumber;
 
     fn node(number: u32, demand: f64) -> NodeLoad {
         NodeLoad::new(NodeNumber(number), 4.0, 1.0, 8192.0).unwrap().with_load(demand, 100.0).unwrap()
@@ -153,10 +124,10 @@ mod tests {
     fn ranked_nodes(home_demand: f64, calls_per_cpu_s: f64, candidates: &[NodeLoad]) -> Vec<u32> {
         let affinity = Affinity { home: NodeNumber(0), calls_per_cpu_s, peers: &[] };
         let program = Program { demand: 1.0, mem_mib: 256.0, affinity };
-        let (distance, mut random) = (UniformRtt(100e-6), Random::new(1));
+        let (distance, mut random) = (RttEstimates::new(NodeNumber(0), 100e-6), Random::new(1));
         let offers =
             rank(&program, &node(0, home_demand), candidates, &distance, &mut random, &Tunables::default());
-        offers.iter().map(|offer| offer.node.node.0).collect()
+        offers.iter().map(|(load, _)| load.node.0).collect()
     }
 
     #[test]

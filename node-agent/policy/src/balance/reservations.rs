@@ -5,7 +5,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::decision::{Cause, Estimate};
+use super::distance::RttEstimates;
 use super::load::{NodeLoad, NodeNumber};
+use super::memory_relief;
+use super::migration::{self, Process};
+use super::placement::{self, Program};
 use super::tunables::{self, Tunables};
 
 /// Key of a reservation: the requesting node and that node's ID for the process.
@@ -22,6 +27,19 @@ pub struct ReservationRequest {
     pub mem_mib: f64,
     /// Time of the request, on the target's clock.
     pub now: Duration,
+}
+
+/// A migration as its source describes it to the target.
+#[derive(Clone, Copy, Debug)]
+pub struct Applicant<'a> {
+    /// Reason for the migration.
+    pub cause: Cause,
+    /// The process that would come.
+    pub process: Process<'a>,
+    /// The load that the source has reported. It includes the process, unless that is a new program.
+    pub source: NodeLoad,
+    /// Seconds that the migration must save; for a new program, seconds per CPU-second.
+    pub benefit_min_s: f64,
 }
 
 /// Reason why a target refuses a process.
@@ -65,6 +83,49 @@ impl Reservations {
     pub fn add_to_load(&self, measured: &NodeLoad, now: Duration) -> NodeLoad {
         let (demand, mem_mib) = self.total_cores_and_mib(now);
         measured.plus_load(demand, mem_mib)
+    }
+
+    /// Decides at the target whether to accept a migration, and reserves capacity if so. Returns the target's own estimate,
+    /// which is empty unless the migration is for CPU load.
+    ///
+    /// # Errors
+    /// Returns the reason if the target refuses.
+    pub fn admit_migration(
+        &mut self,
+        request: &ReservationRequest,
+        measured: &NodeLoad,
+        &Applicant { cause, ref process, ref source, benefit_min_s }: &Applicant<'_>,
+        distance: &RttEstimates,
+        tunables: &Tunables,
+    ) -> Result<Estimate, Refusal> {
+        let memory_max =
+            if cause == Cause::Memory { tunables.avoid_memory_fraction } else { tunables.memory_admit_max };
+        let mut estimate = Estimate::default();
+        let admitted = self.admit(request, measured, memory_max, tunables, |load| match cause {
+            Cause::Benefit => {
+                // The requester cannot lower the threshold below this node's own minimum.
+                let tunables =
+                    Tunables { benefit_min_s: benefit_min_s.max(tunables.benefit_min_s), ..*tunables };
+                let source = source.with_speed_if_similar(load);
+                estimate = migration::estimate(process, &source, load, distance, &tunables);
+                estimate.is_worthwhile()
+            }
+            Cause::Start => {
+                let program =
+                    Program { demand: process.demand, mem_mib: process.mem_mib, affinity: process.affinity };
+                // Compute as home does, with home's speed for both nodes if they are similar.
+                let cost = |node: &NodeLoad| {
+                    placement::cost(&program, &node.with_speed_if_similar(source), distance, tunables)
+                };
+                estimate = placement::estimate(cost(source), cost(measured));
+                cost(load) <= placement::acceptable_cost_max(estimate.here_s, benefit_min_s)
+            }
+            Cause::Memory => memory_relief::has_capacity(load, request.demand, request.mem_mib, tunables),
+            Cause::Owner | Cause::Drain | Cause::Recall => true,
+        });
+        // An evicted process must go somewhere, so its home never refuses it.
+        let is_evicted_to_home = !cause.is_load_balancing() && process.affinity.home == measured.node;
+        if is_evicted_to_home { Ok(estimate) } else { admitted.map(|()| estimate) }
     }
 
     /// Reserves capacity if the node is open, it can take another concurrent migration, memory use stays within

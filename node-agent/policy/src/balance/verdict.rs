@@ -7,7 +7,7 @@ use super::facts::{
 use super::home_cost::{AwayCost, Probation};
 use super::home_shared::{self, AccessLoad};
 use super::load::{NodeLoad, NodeNumber};
-use super::migration::{self, Proposal, RankingContext};
+use super::migration::{self, Proposal};
 use super::payback::{self, CandidateUsage};
 use super::role::{BUSY_DEMAND_MIN, COMPUTING_DEMAND_MIN, LOADING_CALLS_PER_CPU_S, Role};
 use super::{Random, Tunables, adoption, memory_relief, placement};
@@ -266,22 +266,13 @@ impl Surroundings {
             let Ok(home) = self.source_entry(cause, resident).load() else { return Vec::new() };
             let (program, random) = (resident.as_program(), &mut Random::new(self.seed));
             let offers = placement::rank(&program, &home, &self.targets, &self.distance, random, tunables);
-            let propose = |offer: placement::PlacementOption| {
-                let estimate = placement::estimate(offer.home_cost, offer.cost);
-                Proposal { process: *process, cause, target: offer.node, estimate }
-            };
+            let propose = |(target, estimate)| Proposal { process: *process, cause, target, estimate };
             return offers.into_iter().map(propose).collect();
         }
         let processes: Vec<_> = residents.iter().map(|(id, one)| one.as_process(*id, self)).collect();
-        let context = RankingContext {
-            target_loads: &self.targets,
-            home_and_peer_loads: &self.homes_and_peers,
-            distance: &self.distance,
-            now: self.now,
-            tunables,
-        };
+
         let rank = if cause == Cause::Memory { memory_relief::rank } else { migration::rank };
-        rank(&self.load, &processes, &context)
+        rank(self, &processes, tunables)
     }
 
     /// Returns the load that a request reports for this node. For a new program it excludes the program, whose predicted

@@ -9,7 +9,7 @@ use machine::shares::Quotas;
 use machine::sys::clock;
 use policy::balance::adoption::{OpenGuest, ProgramRecord, ShortTask};
 use policy::balance::facts::{Facts, YoungProcess};
-use policy::balance::{NodeLoad, NodeNumber, NodeRtt};
+use policy::balance::{NodeLoad, NodeNumber};
 use policy::gossip::LoadEntry;
 use protocol::balance::{SlotGrant, SlotRequest};
 use protocol::control::{AdoptionOutcome, FAMILY_SLOTS_MAX};

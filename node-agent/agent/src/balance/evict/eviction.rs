@@ -7,7 +7,7 @@ use cluster::membership::node_number;
 use machine::procfs;
 use migration::arrive::cgroups;
 use policy::balance::decision::Estimate;
-use policy::balance::evict::{self, Evictee, Eviction};
+use policy::balance::evict::{Evictee, Eviction};
 use policy::balance::{Cause, NodeLoad, NodeNumber};
 use policy::gossip::LoadEntry;
 use protocol::balance::{FamilyUsage, RebalanceRequest};
@@ -79,20 +79,13 @@ impl Evictor {
             mem_mib: usage.mem_mib,
             affinity: usage.affinity(),
         });
-        for action in eviction.start_migrations(
-            &leaving.collect::<Vec<_>>(),
-            &nodes,
-            state.cluster.distance(),
-            tunables,
-        ) {
-            let evict::Action::Move { number, to } = action else {
-                // The eviction does not see guest processes that have just arrived or are backing off. Local processes
-                // that cannot leave are retried indefinitely, so the end is logged only once.
-                if !has_guests && !std::mem::replace(&mut self.has_logged_end, true) {
-                    actions.push(Action::LogEvent(format!("{name} no longer hosts any guest processes")));
-                }
-                continue;
-            };
+        let leaving: Vec<_> = leaving.collect();
+        // Local processes that cannot leave are retried indefinitely, so the end is logged only once.
+        let is_done = !has_guests && leaving.is_empty() && eviction.migrating_ids().is_empty();
+        if is_done && !std::mem::replace(&mut self.has_logged_end, true) {
+            actions.push(Action::LogEvent(format!("{name} no longer hosts any guest processes")));
+        }
+        for (number, to) in eviction.start_migrations(&leaving, &nodes, state.cluster.distance(), tunables) {
             let Some(usage) = usage_of(number).cloned() else { continue };
             if is_guest(&usage) {
                 let sockets = context.programs.supervisor.family_warden_sockets(usage.process);

@@ -6,8 +6,8 @@ use std::time::Duration;
 use cluster::membership::node_number;
 use policy::balance::decision::Estimate;
 use policy::balance::migration_history::MigrationHistory;
-use policy::balance::reservations::{Refusal, ReservationKey, ReservationRequest, Reservations};
-use policy::balance::{Cause, NodeLoad, NodeRtt, Tunables, memory_relief, migration, placement};
+use policy::balance::reservations::{Applicant, Refusal, ReservationKey, ReservationRequest, Reservations};
+use policy::balance::{NodeLoad, RttEstimates, Tunables};
 use protocol::balance::CapacityRequest;
 use transport::{NodeId, ProcessId};
 
@@ -48,56 +48,23 @@ impl Arrivals {
         from: NodeId,
         request: &CapacityRequest,
         measured: NodeLoad,
-        distance: &impl NodeRtt,
+        distance: &RttEstimates,
         tunables: &Tunables,
     ) -> Result<Estimate, Refusal> {
-        let CapacityRequest { usage, cause, source, benefit_min_s, previous_nodes } = request;
+        let CapacityRequest { ref usage, cause, source, benefit_min_s, ref previous_nodes } = *request;
         let reported = source.load().ok().filter(|_| usage.process.home == from && usage.is_valid());
-        let reported = reported.ok_or(Refusal::InvalidRequest)?;
+        let source = reported.ok_or(Refusal::InvalidRequest)?;
 
-        let (now, reservations) = (context.now, &mut self.reservations);
+        let now = context.now;
         let history = MigrationHistory::from_previous_nodes(previous_nodes.iter().copied(), now);
         // Cap the demand at this node's cores, so that an inflated request cannot drive away the processes that run
         // here.
         let demand = usage.demand.min(measured.cores().max(1.0));
         let wanted = ReservationRequest { key: key_of(&usage.process), demand, mem_mib: usage.mem_mib, now };
-        let (process, source) =
-            (usage.as_migration_input(&history), reported.with_speed_if_similar(&measured));
-        // The requester cannot lower the threshold below this node's own minimum.
-        let threshold_s = benefit_min_s.max(tunables.benefit_min_s);
-        let mut estimate = migration::estimate(&process, &source, &measured, distance, tunables);
-        match cause {
-            Cause::Memory => memory_relief::admit_process(reservations, &wanted, &measured, tunables)?,
-            Cause::Benefit => {
-                estimate = migration::admit_process(
-                    reservations,
-                    &wanted,
-                    &measured,
-                    &process,
-                    &source,
-                    distance,
-                    threshold_s,
-                    tunables,
-                )?;
-            }
-            Cause::Start => {
-                // Compute as home does: use home's speed for both nodes if they are similar, and home's load without
-                // the program.
-                let (program, target) =
-                    (usage.as_placement_input(), measured.with_speed_if_similar(&reported));
-                let home_cost = placement::cost(&program, &reported, distance, tunables);
-                let cost_max = placement::acceptable_cost_max(home_cost, *benefit_min_s);
-                placement::admit(reservations, &wanted, &target, cost_max, &program, distance, tunables)?;
-                estimate =
-                    placement::estimate(home_cost, placement::cost(&program, &target, distance, tunables));
-            }
-            Cause::Owner | Cause::Drain | Cause::Recall => {
-                // Home always accepts its own processes, and any node with capacity accepts evicted ones.
-                let admitted =
-                    reservations.admit(&wanted, &measured, tunables.memory_admit_max, tunables, |_| true);
-                admitted.or_else(|refusal| if from == context.me.id { Ok(()) } else { Err(refusal) })?;
-            }
-        }
+        let applicant =
+            Applicant { cause, process: usage.as_migration_input(&history), source, benefit_min_s };
+        let estimate =
+            self.reservations.admit_migration(&wanted, &measured, &applicant, distance, tunables)?;
         // Convert the age to this node's CPU speed.
         let (dirty_mib_s, here) =
             (usage.dirty_mib_s, Measurement::from_report(demand, usage.age_s / measured.speed()));

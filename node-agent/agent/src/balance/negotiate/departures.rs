@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use policy::balance::decision::{LoadSummary, MigrationDecision};
+use policy::balance::decision::MigrationDecision;
 use policy::balance::reservations::Refusal;
 use policy::balance::search::{TargetQuery, TargetSearch};
-use policy::balance::{Cause, NodeNumber, NodeRtt, Tunables, placement};
+use policy::balance::{Cause, NodeNumber, RttEstimates, Tunables, placement};
 use policy::gossip::LoadEntry;
 use protocol::balance::{CapacityReply, CapacityRequest, FamilyUsage, RebalanceRequest};
 use protocol::peer::PeerResponse;
@@ -127,7 +127,7 @@ impl TargetNegotiation {
 
     /// A target that has refused a new program because it is busier than gossip said is asked again, if the other targets
     /// are no better.
-    pub(crate) fn on_refusal(&mut self, reply: &CapacityReply, distance: &impl NodeRtt, tunables: &Tunables) {
+    pub(crate) fn on_refusal(&mut self, reply: &CapacityReply, distance: &RttEstimates, tunables: &Tunables) {
         if let (Cause::Start, Err(Refusal::NotWorthIt), Some(query)) =
             (self.request.cause, reply.result, self.query)
             && let (Ok(source), Ok(target)) = (self.request.source.load(), reply.load.load())
@@ -141,12 +141,10 @@ impl TargetNegotiation {
 
     /// Returns the figures of source and target after the target has accepted, unless a load is invalid.
     pub(crate) fn decision(&self, reply: &CapacityReply) -> Option<MigrationDecision> {
-        let summarize = |entry: &LoadEntry| entry.load().ok().map(|load| LoadSummary::from(&load));
         Some(MigrationDecision {
             cause: self.request.cause,
-            source: summarize(&self.request.source)?,
-            target: summarize(&self.query?.node)?,
-            target_reported_load: summarize(&reply.load)?,
+            source: self.request.source.load().ok()?,
+            target: reply.load.load().ok()?,
             source_estimate: self.query?.home_estimate,
             target_estimate: reply.result.ok()?,
         })

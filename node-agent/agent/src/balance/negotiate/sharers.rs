@@ -8,7 +8,7 @@ use machine::mark::RunMark;
 use migration::leave::sharers::{HOME_SHARED_PAGES_MAX, WritableSharedMemory};
 use policy::balance::facts::SharedMemory;
 use policy::balance::home_shared::{self, AccessLoad, MemoryLoads};
-use policy::balance::{NodeRtt, StayReason};
+use policy::balance::{RttEstimates, StayReason};
 use protocol::api::{SharedMemoryReport, SharedMemoryState};
 use transport::ProcessId;
 
@@ -63,7 +63,7 @@ impl Sharers {
         context: &Context<'_>,
         records: &Records,
         departures: &Departures,
-        distance: &impl NodeRtt,
+        distance: &RttEstimates,
     ) {
         let (families, me) = (&context.programs.families, node_number(context.me.id));
         self.loads = MemoryLoads::default();

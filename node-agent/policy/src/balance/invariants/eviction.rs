@@ -18,16 +18,8 @@ fn eviction_empties_the_node() {
     let mut steps = 0;
     while !here.is_empty() {
         let actions = eviction.start_migrations(&here, &nodes, &LAN_DISTANCE, &tunables);
-        let moved: Vec<u64> = actions
-            .iter()
-            .filter_map(|action| match action {
-                Action::Move { number, to } => {
-                    assert_ne!(*to, NodeNumber(9));
-                    Some(*number)
-                }
-                Action::ReportNodeEmpty => None,
-            })
-            .collect();
+        assert!(actions.iter().all(|(_, to)| *to != NodeNumber(9)));
+        let moved: Vec<u64> = actions.iter().map(|(number, _)| *number).collect();
         assert!(moved.len() <= CONCURRENT_EVICTIONS_MAX && !moved.is_empty());
         let smallest = here.iter().map(|body| body.mem_mib).fold(f64::INFINITY, f64::min);
         assert!(here.iter().any(|body| body.id == moved[0] && body.mem_mib == smallest));
@@ -39,7 +31,7 @@ fn eviction_empties_the_node() {
     }
     assert_eq!(steps, 3, "four bodies must leave per step");
     let rest = eviction.start_migrations(&[], &nodes, &LAN_DISTANCE, &tunables);
-    assert_eq!(rest, [Action::ReportNodeEmpty]);
+    assert!(rest.is_empty() && eviction.migrating_ids().is_empty());
 }
 
 #[test]
@@ -53,18 +45,10 @@ fn without_capacity_bodies_go_home_or_wait() {
     assert_eq!(actions, [], "the body must stay while home is unreachable");
     let nodes = [full(1), full(2)];
     let actions = eviction.start_migrations(&[body], &nodes, &LAN_DISTANCE, &tunables);
-    assert_eq!(
-        actions,
-        [Action::Move { number: 1, to: NodeNumber(1) }],
-        "home must accept its own process even when full"
-    );
+    assert_eq!(actions, [(1, NodeNumber(1))], "home must accept its own process even when full");
     eviction.record_failure(1);
     let actions = eviction.start_migrations(&[body], &nodes, &LAN_DISTANCE, &tunables);
-    assert_eq!(
-        actions,
-        [Action::Move { number: 1, to: NodeNumber(1) }],
-        "a failed migration must be retried"
-    );
+    assert_eq!(actions, [(1, NodeNumber(1))], "a failed migration must be retried");
 }
 
 #[test]
@@ -93,7 +77,7 @@ fn memory_pressure_evicts_the_smallest_sufficient_process() {
     let window =
         [node(2, 4.0, 1.0).with_load(3.0, 6000.0).unwrap(), node(3, 4.0, 1.0).with_load(9.0, 0.0).unwrap()];
     let proposals =
-        memory_relief::rank(&here, &processes, &rank_context(&window, &[], seconds(9.0), &tunables));
+        memory_relief::rank(&surroundings(&here, &window, &[], seconds(9.0)), &processes, &tunables);
     let order: Vec<_> = proposals.iter().map(|one| (one.process, one.target.node.0)).collect();
     assert_eq!(order[0], (2, 2), "400 MiB cover the excess of 254 MiB, and node 3 is too busy");
     assert!(order.iter().all(|(_, to)| *to == 2));
@@ -103,7 +87,7 @@ fn memory_pressure_evicts_the_smallest_sufficient_process() {
     let stuck = [Process { history: &refused, ..sized(2, 400.0) }];
     let targets = |processes: &[Process<'_>]| -> Vec<u32> {
         let proposals =
-            memory_relief::rank(&here, processes, &rank_context(&other, &[], seconds(9.0), &tunables));
+            memory_relief::rank(&surroundings(&here, &other, &[], seconds(9.0)), processes, &tunables);
         proposals.iter().map(|one| one.target.node.0).collect()
     };
     assert_eq!((targets(&processes[1..2]), targets(&stuck)), (vec![2, 4], vec![4]));

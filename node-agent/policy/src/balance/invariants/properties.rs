@@ -3,7 +3,6 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::balance::placement::PlacementOption;
 
 fn loads() -> impl Strategy<Value = (f64, f64, f64, f64)> {
     (1.0_f64..64.0, 0.2_f64..4.0, 0.0_f64..200.0, 0.0_f64..12_000.0)
@@ -34,13 +33,11 @@ proptest! {
         let process = Process { cpu_age_s, mem_mib, ..process(1, Affinity::home_only(NodeNumber(1)), &history) };
         let window = [loaded(2, claimed)];
         let actual_load = loaded(2, actual_load);
-        for proposal in migration::rank(&here, &[process], &rank_context(&window, &[], seconds(9.0), &tunables)) {
+        for proposal in migration::rank(&surroundings(&here, &window, &[], seconds(9.0)), &[process], &tunables) {
             prop_assert!(proposal.estimate.benefit_s > proposal.estimate.threshold_s);
             let claim = ReservationRequest { key: (NodeNumber(1), 1), demand: 1.0, mem_mib, now: seconds(9.0) };
             let mut reservations = Reservations::default();
-            let answer = migration::admit_process(
-                &mut reservations, &claim, &actual_load, &process, &here, &LAN_DISTANCE, tunables.benefit_min_s, &tunables,
-            );
+            let answer = reservations.admit_migration(&claim, &actual_load, &for_benefit(process, here), &LAN_DISTANCE, &tunables);
             if let Ok(confirmed) = answer {
                 prop_assert!(confirmed.benefit_s > confirmed.threshold_s);
                 prop_assert!(actual_load.plus_load(0.0, mem_mib).memory_used_fraction() <= tunables.memory_admit_max);
@@ -73,17 +70,17 @@ proptest! {
         let nodes: Vec<NodeLoad> =
             nodes.into_iter().zip(2..).map(|(load, number)| loaded(number, load)).collect();
         let program = Program { demand: 1.0, mem_mib: 256.0, affinity: Affinity::home_only(NodeNumber(1)) };
-        let offers = |seed| -> Vec<PlacementOption> {
+        let offers = |seed| -> Vec<_> {
             placement::rank(&program, &home, &nodes, &LAN_DISTANCE, &mut Random::new(seed), &tunables)
         };
         prop_assert_eq!(offers(seed), offers(seed));
-        for offer in offers(seed) {
-            prop_assert!(offer.cost.is_finite() && offer.cost < tunables.remote_cost_ratio_max * offer.home_cost);
+        for (_, offer) in offers(seed) {
+            prop_assert!(offer.there_s.is_finite() && offer.there_s < tunables.remote_cost_ratio_max * offer.here_s);
         }
         let history = MigrationHistory::default();
         let process = process(1, Affinity::home_only(NodeNumber(1)), &history);
         let here = home.plus_load(1.0, process.mem_mib);
-        for proposal in migration::rank(&here, &[process], &rank_context(&nodes, &[], seconds(9.0), &tunables)) {
+        for proposal in migration::rank(&surroundings(&here, &nodes, &[], seconds(9.0)), &[process], &tunables) {
             prop_assert!(proposal.estimate.benefit_s.is_finite() && proposal.estimate.benefit_per_cost().is_finite());
         }
     }

@@ -46,17 +46,29 @@ fn thundering_herd_is_limited_by_slots() {
             mem_mib: 256.0,
             now: seconds(1.0),
         };
-        let cost_max = placement::acceptable_cost_max(offers[0].home_cost, 0.0);
-        placement::admit(
-            &mut reservations,
-            &request,
-            &idle,
-            cost_max,
-            &program(*home),
-            &LAN_DISTANCE,
-            &tunables,
-        )
-        .is_ok()
+        assert_eq!(offers.len(), 1);
+        let history = MigrationHistory::default();
+        let process = Process { mem_mib: 256.0, ..process(1, program(*home).affinity, &history) };
+        let applicant = Applicant { cause: Cause::Start, process, source: home_load, benefit_min_s: 0.0 };
+        reservations.admit_migration(&request, &idle, &applicant, &LAN_DISTANCE, &tunables).is_ok()
     });
     assert_eq!(accepted.count() as f64, tunables::concurrent_migrations_max(4.0));
+}
+
+#[test]
+fn a_full_node_accepts_only_its_own_evicted_processes() {
+    let (full, history) = (node(1, 4.0, 1.0).with_load(0.0, 8100.0).unwrap(), MigrationHistory::default());
+    let admit = |home, cause| {
+        let process = process(1, Affinity::home_only(NodeNumber(home)), &history);
+        let applicant = Applicant { cause, ..for_benefit(process, node(2, 4.0, 1.0)) };
+        let request =
+            ReservationRequest { key: (NodeNumber(home), 1), demand: 1.0, mem_mib: 0.0, now: seconds(1.0) };
+        Reservations::default()
+            .admit_migration(&request, &full, &applicant, &LAN_DISTANCE, &Tunables::default())
+            .err()
+    };
+    assert_eq!([1, 3].map(|home| admit(home, Cause::Drain)), [None, Some(Refusal::Memory)]);
+    for cause in [Cause::Benefit, Cause::Memory, Cause::Start] {
+        assert_eq!(admit(1, cause), Some(Refusal::Memory));
+    }
 }
