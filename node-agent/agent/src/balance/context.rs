@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use cluster::State as ClusterState;
 use policy::balance::NodeNumber;
+use policy::balance::targets::may_be_same_version;
 use protocol::peer::{BodySample, Member, NodeLoadSample};
 use transport::{NodeId, ProcessId};
 
@@ -36,8 +37,6 @@ impl Context<'_> {
         let pid = self.programs.representative_pid(process).unwrap_or(process.pid);
         match self.peers.name_of_number(node) {
             name if name == self.me.name => self.programs.confinement_of(pid).is_none(),
-            // A family that is away may have older wardens. The negotiation checks their version.
-            _ if !self.is_away(process) && self.runs_another_version(node) => false,
             name => self.programs.job_allows_node(self.cluster_state, pid, &name),
         }
     }
@@ -45,7 +44,7 @@ impl Context<'_> {
     /// Returns whether `node` is known to start wardens of another version than this build's, so that it would refuse a
     /// program that leaves this home now.
     pub(super) fn runs_another_version(&self, node: NodeNumber) -> bool {
-        self.runs_current_version(node) == Some(false)
+        !may_be_same_version(Some(true), self.runs_current_version(node))
     }
 
     /// Returns whether a peer starts wardens of this build's version. `None` if that is unknown, or for this node.

@@ -23,6 +23,7 @@ use machine::config::NodeDirs;
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
 use policy::balance::decision::MigrationDecision;
+use policy::balance::migration_history::MigrationHistory;
 use policy::balance::{Cause, NodeNumber, Random, ReturnReason, Tunables, Verdict, payback};
 use protocol::balance::{CapacityReply, CapacityRequest, RebalanceRequest, SlotGrant, SlotRequest};
 use protocol::control::{MoveReport, Offer};
@@ -287,7 +288,14 @@ impl Balancer {
     ) {
         outcome::update_cost_model(&mut self.state.tunables, report);
         self.state.departures.finish(&process);
-        self.state.records.on_move_completed(context, process, from, report, is_manual);
+        self.state.records.on_move_completed(process, report);
+        let history = self.state.records.history_mut(process);
+        if is_manual {
+            // The history of automatic migrations no longer applies.
+            *history = MigrationHistory::default();
+        } else if let Ok(from) = context.peers.id_of(from) {
+            history.record_migration(node_number(from), context.now);
+        }
         if from == context.me.name {
             self.state.meter.remove_family(&process);
         }

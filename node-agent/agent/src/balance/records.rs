@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cluster::membership::node_number;
 use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
 use policy::balance::adoption::SHORT_TASK_CPU_S_MAX;
@@ -200,26 +199,16 @@ impl Records {
         self.entry(process).split_at = Some(now);
     }
 
-    pub(super) fn on_move_completed(
-        &mut self,
-        context: &Context<'_>,
-        process: ProcessId,
-        from: &str,
-        report: &MoveReport,
-        is_manual: bool,
-    ) {
+    pub(super) fn on_move_completed(&mut self, process: ProcessId, report: &MoveReport) {
         let record = self.entry(process);
         record.last_failure = None;
         if report.rounds > 0 {
             record.dirty_mib_s = to_mib(report.dirty_rate);
         }
-        match context.peers.id_of(from) {
-            // After a manual move, the history of automatic migrations no longer applies.
-            _ if is_manual => record.history = MigrationHistory::default(),
-            Ok(from) => record.history.record_migration(node_number(from), context.now),
-            // The source is no longer a member.
-            Err(_) => {}
-        }
+    }
+
+    pub(super) fn history_mut(&mut self, process: ProcessId) -> &mut MigrationHistory {
+        &mut self.entry(process).history
     }
 
     /// An unmovable process is not retried for a while. If only the target has refused it, other targets remain eligible.

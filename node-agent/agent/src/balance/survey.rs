@@ -1,10 +1,11 @@
 //! Gathers the facts about this node's processes, and turns the policy's verdicts into requests.
 
 use cluster::membership::node_number;
-use policy::balance::decision::Estimate;
+use machine::mark::RunMark;
 use policy::balance::facts::{AtHome, AwayFamily, Facts, Resident, Restraint, Surroundings};
 use policy::balance::home_cost::AwayCost;
 use policy::balance::migration::{self, Proposal};
+use policy::balance::targets::{Target, replace_unusable_targets};
 use policy::balance::{Cause, NodeLoad, NodeNumber, Tunables, Verdict};
 use policy::gossip::LoadEntry;
 use protocol::balance::{FamilyUsage, RebalanceRequest};
@@ -12,7 +13,6 @@ use transport::ProcessId;
 
 use super::Context;
 use super::adopt::Adopter;
-use super::evict::eviction::eviction_targets;
 use super::state::State;
 use crate::access::check_not_homing;
 use crate::programs::families::Family;
@@ -127,21 +127,42 @@ impl Survey<'_> {
         self.state.decide(process.pid, facts, || self.restraints_at_source(process)).stay_reason().is_none()
     }
 
+    /// Returns whether a process of `run` may be adopted. It must be managed, so that its job's limits apply to it.
+    pub(crate) fn may_be_adopted(&self, process: &ProcessId, run: RunMark) -> bool {
+        let programs = self.context.programs;
+        let known = programs.managed.get(process.pid).map(|managed| (managed.start_ticks, managed.run));
+        let restraints = || {
+            present([
+                (Restraint::Unmanaged, known != Some((process.start_ticks, Some(run)))),
+                (Restraint::Pinned, programs.is_process_pinned(process.pid)),
+            ])
+        };
+        let facts = Facts::Requested { cause: Cause::Start, is_away: false };
+        self.state.decide(process.pid, facts, restraints).stay_reason().is_none()
+    }
+
     /// Removes the targets of a request that its family cannot use. Those of an eviction are replaced by others.
     pub(super) fn keep_allowed_targets(&self, request: &mut RebalanceRequest) {
         let Survey { context, state, adopter } = *self;
         let (process, cause, now, tunables) =
             (request.usage.process, request.cause, context.now, &state.tunables);
         let history = state.records.history(&process);
-        let record = state.records.get(&process).filter(|_| context.is_away(&process));
-        let wardens_are_current = record.and_then(|record| record.wardens_match_version);
+        // A family that is away may have older wardens. One at home would get new ones.
+        let wardens_are_current = match context.is_away(&process) {
+            true => state.records.get(&process).and_then(|record| record.wardens_match_version),
+            false => Some(true),
+        };
         let is_allowed = |node| {
-            history.may_leave(cause, now, tunables)
-                && history.may_go_to(node, cause, now, tunables)
-                && context.may_run_on(&process, node)
-                && !(matches!(cause, Cause::Start | Cause::Benefit)
-                    && adopter.has_family_for(context, state, &process, node))
-                && may_be_same_version(wardens_are_current, context.runs_current_version(node))
+            let (is_permitted, is_current) =
+                (context.may_run_on(&process, node), context.runs_current_version(node));
+            let target = Target { node, is_permitted, is_current, wardens_are_current };
+            target.is_usable(
+                cause,
+                &history,
+                || adopter.prospect(context, state, &process, node),
+                now,
+                tunables,
+            )
         };
         let mut spare_nodes = if cause.is_load_balancing() { Vec::new() } else { state.cluster.all(now) };
         spare_nodes.retain(|spare| spare.node.0 != request.source.node);
@@ -277,26 +298,6 @@ fn request(
     RebalanceRequest { usage, cause, source: node.source_entry(cause, resident), benefit_min_s, targets }
 }
 
-/// Returns false if a family's wardens and a node are known to have different versions. Each argument is whether that
-/// side has this build's version, if that is known.
-fn may_be_same_version(wardens_are_current: Option<bool>, node_is_current: Option<bool>) -> bool {
-    wardens_are_current.zip(node_is_current).is_none_or(|(wardens, node)| wardens == node)
-}
-
-/// Removes the targets that are not allowed, and replaces each with one of the least loaded `spare_nodes` that is. A
-/// guest proposes only a few targets, and does not know which of them the family can use.
-fn replace_unusable_targets(
-    targets: &mut Vec<(LoadEntry, Estimate)>,
-    spare_nodes: &[NodeLoad],
-    is_allowed: impl Fn(NodeNumber) -> bool,
-) {
-    let removed = targets.extract_if(.., |(target, _)| !is_allowed(NodeNumber(target.node))).count();
-    let is_listed = |node: NodeNumber| targets.iter().any(|(target, _)| target.node == node.0);
-    let usable = spare_nodes.iter().filter(|spare| !is_listed(spare.node) && is_allowed(spare.node));
-    let replacements = eviction_targets(usable, None, removed);
-    targets.extend(replacements);
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -340,24 +341,5 @@ mod tests {
             request.targets[0].1.here_s,
             placement::cost(&program, &source, &node.distance, &tunables)
         );
-    }
-
-    #[test]
-    fn only_a_known_version_mismatch_excludes_a_node() {
-        for is_current in [false, true] {
-            assert!(may_be_same_version(Some(is_current), Some(is_current)));
-            assert!(!may_be_same_version(Some(is_current), Some(!is_current)));
-            assert!(may_be_same_version(Some(is_current), None));
-            assert!(may_be_same_version(None, Some(is_current)));
-        }
-    }
-
-    #[test]
-    fn eviction_asks_a_usable_node_that_the_guest_did_not_propose() {
-        let node = |number| NodeLoad::new(NodeNumber(number), 1.0, 1.0, 1000.0).unwrap();
-        let nodes: Vec<NodeLoad> = (1..=40).map(node).collect();
-        let mut targets = eviction_targets(nodes.iter(), Some(NodeNumber(1)), 16);
-        replace_unusable_targets(&mut targets, &nodes, |node| [3, 40].contains(&node.0));
-        assert_eq!(targets.iter().map(|(target, _)| target.node).collect::<Vec<_>>(), [3, 40]);
     }
 }

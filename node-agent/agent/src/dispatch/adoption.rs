@@ -75,9 +75,9 @@ impl Agent {
         }
     }
 
-    /// Applies the rules of any automatic migration. The process must be managed, so that its job's limits apply to it.
+    /// Asks the policy, and then makes the checks that precede any migration.
     fn adoption_refusal(&mut self, run: RunMark, adoption: &Adoption) -> Option<AdoptionOutcome> {
-        let (pid, start_ticks) = (adoption.process.pid, adoption.process.start_ticks);
+        let pid = adoption.process.pid;
         if !self.with_balancer(|balancer, context| balancer.survey(context).may_adopt(&adoption.family)) {
             return Some(AdoptionOutcome::FamilyClosed);
         }
@@ -90,13 +90,9 @@ impl Agent {
             dry_run: false,
             wait: false,
         };
-        let is_allowed = self
-            .programs
-            .managed
-            .get(pid)
-            .is_some_and(|managed| managed.start_ticks == start_ticks && managed.run == Some(run))
-            && !self.programs.is_process_pinned(pid)
-            && !exec_lock::may_be_held(pid)
+        let is_allowed = self.with_balancer(|balancer, context| {
+            balancer.survey(context).may_be_adopted(&adoption.process, run)
+        }) && !exec_lock::may_be_held(pid)
             && matches!(self.check_move(Caller::ROOT, &request, Sharing::Together), Ok(Some((_, order))) if order.from == order.home);
         (!is_allowed).then_some(AdoptionOutcome::Refused)
     }

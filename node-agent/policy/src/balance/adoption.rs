@@ -134,6 +134,33 @@ impl ShortTask {
     }
 }
 
+/// The chance of a process at home to be adopted at one guest.
+#[derive(Clone, Copy, Debug)]
+pub struct Prospect {
+    /// The time since the process started.
+    pub age: Duration,
+    /// Whether a family of its run there could adopt it now.
+    pub has_room: bool,
+    /// The slots of the families that are on their way there, and could adopt it.
+    pub coming_slots: usize,
+    /// The cores of the guest.
+    pub cores: f64,
+}
+
+impl Prospect {
+    /// Returns whether the process needs no family of its own. Load balancing would otherwise create more families than a
+    /// series of short tasks needs.
+    pub(super) fn is_worth_waiting_for(self) -> bool {
+        self.age < WAITING_AGE_MAX && (self.has_room || self.coming_slots as f64 >= self.cores)
+    }
+}
+
+/// Returns whether a family with processes of these ages may adopt. One that runs for long must be able to migrate by its own
+/// load.
+pub fn may_adopt(mut member_ages: impl Iterator<Item = Duration>) -> bool {
+    member_ages.all(|age| age <= MEMBER_AGE_MAX)
+}
+
 /// The state of one run at a guest where it has a free slot.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct OpenGuest {
@@ -173,6 +200,12 @@ pub fn slots_to_grant(load: &NodeLoad) -> u32 {
     let limit = (TASKS_PER_CORE * load.cores().max(1.0)).ceil() + 1.0;
     if load.admission.is_open() { (limit - load.demand()).round() as u32 } else { 0 }
 }
+
+/// The age of a process from which its family adopts no others.
+const MEMBER_AGE_MAX: Duration = Duration::from_secs(30);
+
+/// The age from which a process that no family has adopted migrates like any other.
+const WAITING_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// More tasks than cores keep a guest busy while some wait for home.
 const TASKS_PER_CORE: f64 = 1.5;

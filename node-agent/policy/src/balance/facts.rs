@@ -51,7 +51,8 @@ pub enum Restraint {
     Migrating,
     /// Its last request has been refused a moment ago.
     BackingOff,
-    /// The process has recently come home by itself.
+    /// The process has recently come home by itself, so load balancing does not ask for it. Whether anyone else may move it
+    /// is for its warden to say.
     CoolingDown,
     /// The process is adopted, or is in a family that adopts, whose load is balanced by the choice of slots.
     PlacedByAdoption,

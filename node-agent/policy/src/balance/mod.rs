@@ -9,7 +9,7 @@
 //!
 //! ```text
 //! facts ──▶ decide ──▶ Stay(reason)
-//!                  ──▶ Leave  ──▶ proposals ──▶ ask the best target ──▶ it reserves capacity, or the next is asked
+//!                  ──▶ Leave  ──▶ proposals ──▶ home keeps the usable targets ──▶ the best that admits it
 //!                  ──▶ Return ──▶ home recalls the family
 //! a program is yet to start: placement::rank ──▶ the nodes on which it would run fastest
 //! drain or owner:            evict::Eviction ──▶ one target for each body, or home if there is none
@@ -95,6 +95,7 @@ pub mod reservations;
 pub mod role;
 pub mod search;
 pub mod sent_load;
+pub mod targets;
 pub mod tunables;
 mod verdict;
 

@@ -20,7 +20,7 @@ use machine::mark::RunMark;
 use machine::procfs;
 use machine::shares::Quotas;
 use policy::balance::NodeNumber;
-use policy::balance::adoption::ShortTask;
+use policy::balance::adoption::{self, Prospect, ShortTask};
 use protocol::balance::SlotRequest;
 use protocol::control::{AdoptedUsage, FAMILY_SLOTS_MAX, WardenStatus};
 use transport::{Epoch, NodeId, ProcessId};
@@ -110,23 +110,24 @@ impl Adopter {
         mark.and_then(|mark| self.runs.get(&mark)).is_some_and(|run| run.has_placed(process, context.now))
     }
 
-    /// Returns whether a process needs no family of its own at `node`, because those of its run have room for it or soon
-    /// will. Load balancing would otherwise create more families than a series of short tasks needs.
-    pub(super) fn has_family_for(
+    /// Returns the chance of a process to be adopted at `node`, if it has any.
+    pub(super) fn prospect(
         &self,
         context: &Context<'_>,
         state: &State,
         process: &ProcessId,
         node: NodeNumber,
-    ) -> bool {
-        let is_young = procfs::process_age(process.start_ticks).is_some_and(|age| age < WAITING_AGE_MAX);
-        let mark = context
-            .programs
-            .run_of(process.pid)
-            .filter(|mark| is_young && job_allows_adoption(context, *mark));
-        mark.is_some_and(|mark| {
-            self.runs.get(&mark).is_some_and(|run| run.has_room_for(state, process, node, context.now))
-                || has_founders_under_way(context, state, mark, process, node) == Some(true)
+    ) -> Option<Prospect> {
+        let mark = context.programs.run_of(process.pid).filter(|mark| job_allows_adoption(context, *mark))?;
+        let founders = count_founders_under_way(context, state, mark, process, node).unwrap_or(0);
+        Some(Prospect {
+            age: procfs::process_age(process.start_ticks)?,
+            has_room: self
+                .runs
+                .get(&mark)
+                .is_some_and(|run| run.has_room_for(state, process, node, context.now)),
+            coming_slots: founders * usize::from(FAMILY_SLOTS_MAX),
+            cores: state.cluster.get(node, context.now).map_or(f64::INFINITY, |load| load.cores()),
         })
     }
 }
@@ -138,10 +139,10 @@ pub(super) fn run_and_guest_if_eligible(
     status: &WardenStatus,
 ) -> Option<(RunMark, NodeId)> {
     let (programs, first) = (context.programs, &status.process);
-    // A process that runs for long must be able to migrate by its own load.
+
     let members = status.processes.iter().filter_map(|member| programs.managed.get(member.pid));
-    let mut ages = members.filter_map(|managed| procfs::process_age(managed.start_ticks));
-    if !state.gate.can_rebalance(context.jobs) || ages.any(|age| age > MEMBER_AGE_MAX) {
+    let ages = members.filter_map(|managed| procfs::process_age(managed.start_ticks));
+    if !state.gate.can_rebalance(context.jobs) || !adoption::may_adopt(ages) {
         return None;
     }
     let (mark, guest) = (programs.away_usage.run_of(first)?, context.peers.id_of(&status.at).ok()?);
@@ -153,13 +154,14 @@ pub(super) fn run_and_guest_if_eligible(
     is_eligible.then_some((mark, guest))
 }
 
-fn has_founders_under_way(
+/// Counts the processes of the same program that are migrating to `node`, if their families could adopt this one.
+fn count_founders_under_way(
     context: &Context<'_>,
     state: &State,
     mark: RunMark,
     process: &ProcessId,
     node: NodeNumber,
-) -> Option<bool> {
+) -> Option<usize> {
     let program =
         state.records.program_key(process).filter(|key| state.records.is_series(context, mark, key))?;
     let read = &context.programs.managed.last_reading(process.pid)?.process;
@@ -172,8 +174,7 @@ fn has_founders_under_way(
             && (state.departures.asking(node).any(|usage| usage.process == **other)
                 || moves.iter().any(|moving| moving.process.pid == other.pid && moving.to == name))
     });
-    let cores = state.cluster.get(node, context.now)?.cores();
-    Some(is_adoptable && founders.count() as f64 * f64::from(FAMILY_SLOTS_MAX) >= cores)
+    is_adoptable.then(|| founders.count())
 }
 
 /// Returns false for a job that has ended or has a memory limit. A guest reports the memory of a whole family, so that of
@@ -197,9 +198,3 @@ const WATCHED_RUNS_PER_USER_MAX: u64 = 16;
 
 /// The most private memory of a process that is offered. It leaves room for growth within the 16 MiB that a warden sends.
 const PRIVATE_BYTES_MAX: u64 = 14 << 20;
-
-/// The age of a process from which its family adopts no others.
-const MEMBER_AGE_MAX: Duration = Duration::from_secs(30);
-
-/// The age from which a process that no family has adopted migrates like any other.
-const WAITING_AGE_MAX: Duration = Duration::from_secs(10);

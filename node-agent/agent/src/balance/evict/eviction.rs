@@ -6,9 +6,9 @@
 use cluster::membership::node_number;
 use machine::procfs;
 use migration::arrive::cgroups;
-use policy::balance::decision::Estimate;
 use policy::balance::evict::{Evictee, Eviction};
-use policy::balance::{Cause, NodeLoad, NodeNumber};
+use policy::balance::targets::eviction_targets;
+use policy::balance::{Cause, NodeNumber};
 use policy::gossip::LoadEntry;
 use protocol::balance::{FamilyUsage, RebalanceRequest};
 use protocol::control::ToWarden;
@@ -91,10 +91,8 @@ impl Evictor {
                 let sockets = context.programs.supervisor.family_warden_sockets(usage.process);
                 notify_wardens(sockets, &ToWarden::MustLeave);
             }
-            // For its own processes this node knows the allowed targets; for a guest process, its home filters them.
-            let allowed =
-                nodes.iter().filter(|node| is_guest(&usage) || context.may_run_on(&usage.process, node.node));
-            let targets = eviction_targets(allowed, Some(to), tunables.target_queries_max);
+            // Home replaces the targets that the family cannot use.
+            let targets = eviction_targets(nodes.iter(), Some(to), tunables.target_queries_max);
             let (source, benefit_min_s) = (LoadEntry::from_load(&load), tunables.benefit_min_s);
             requests.push(RebalanceRequest { usage, cause, source, benefit_min_s, targets });
         }
@@ -119,19 +117,6 @@ fn set_guests_throttled(families: &Families, throttle: bool) {
             let _ = thread.map(|thread| setpriority_process(Some(thread), priority));
         }
     }
-}
-
-/// Returns up to `count` nodes to ask to take an evicted process: the preferred node `first`, and then, as fallbacks,
-/// the nodes that accept guest processes, least loaded first.
-pub(crate) fn eviction_targets<'a>(
-    nodes: impl Iterator<Item = &'a NodeLoad>,
-    first: Option<NodeNumber>,
-    count: usize,
-) -> Vec<(LoadEntry, Estimate)> {
-    let is_first = |node: &NodeLoad| Some(node.node) == first;
-    let mut order: Vec<&NodeLoad> = nodes.filter(|node| is_first(node) || node.admission.is_open()).collect();
-    order.sort_by(|a, b| is_first(b).cmp(&is_first(a)).then(a.slowdown().total_cmp(&b.slowdown())));
-    order.into_iter().take(count).map(|node| (LoadEntry::from_load(node), Estimate::default())).collect()
 }
 
 /// Returns a cluster-wide unique ID for a family.
