@@ -81,7 +81,6 @@ fn surroundings(world: &World<'_>, node: usize, residents: &[Resident]) -> Surro
         targets: load_window(world, node),
         homes_and_peers: tied.map(|tied| actual_load(world, tied)).collect(),
         distance: RttEstimates::new(node_number(node), RTT_S),
-
         seed: world.scenario.seed,
     }
 }

@@ -24,7 +24,7 @@ use machine::exit::{ExitCode, Failure};
 use machine::mark::RunMark;
 use policy::balance::decision::MigrationDecision;
 use policy::balance::migration_history::MigrationHistory;
-use policy::balance::{Cause, NodeNumber, Random, ReturnReason, Tunables, Verdict, payback};
+use policy::balance::{NodeNumber, Random, ReturnReason, Tunables, Verdict, payback};
 use protocol::balance::{CapacityReply, CapacityRequest, RebalanceRequest, SlotGrant, SlotRequest};
 use protocol::control::{MoveReport, Offer};
 use protocol::peer::{NodeLoadSample, PeerResponse};

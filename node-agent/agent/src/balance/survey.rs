@@ -156,13 +156,8 @@ impl Survey<'_> {
             let (is_permitted, is_current) =
                 (context.may_run_on(&process, node), context.runs_current_version(node));
             let target = Target { node, is_permitted, is_current, wardens_are_current };
-            target.is_usable(
-                cause,
-                &history,
-                || adopter.prospect(context, state, &process, node),
-                now,
-                tunables,
-            )
+            let prospect = || adopter.prospect(context, state, &process, node);
+            target.is_usable(cause, &history, prospect, now, tunables)
         };
         let mut spare_nodes = if cause.is_load_balancing() { Vec::new() } else { state.cluster.all(now) };
         spare_nodes.retain(|spare| spare.node.0 != request.source.node);

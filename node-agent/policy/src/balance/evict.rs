@@ -87,7 +87,6 @@ impl Eviction {
                 moves.push((body.id, nodes[index].node));
             }
         }
-
         moves
     }
 

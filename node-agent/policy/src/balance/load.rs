@@ -164,7 +164,7 @@ impl NodeLoad {
     /// Returns the total time that the remaining processes would gain if one left, in seconds per second.
     pub(crate) fn time_gained_by_departure(&self, demand: f64, mem_mib: f64) -> f64 {
         let after = self.plus_load(-demand, -mem_mib);
-        (after.demand * (self.slowdown() / after.slowdown() - 1.0)).min(DEPARTURE_GAIN_S_PER_S_MAX)
+        after.demand * (self.slowdown() / after.slowdown() - 1.0)
     }
 }
 
@@ -187,10 +187,6 @@ const SWAP_SPEED_FACTOR_MIN: f64 = 0.03;
 
 /// Relative difference up to which the measured speeds of two nodes count as equal.
 const CPU_SPEED_TOLERANCE: f64 = 0.15;
-
-/// Upper bound on the time that a node's other processes gain when one leaves, in seconds per second, so that one
-/// thrashing node does not outweigh everything else.
-const DEPARTURE_GAIN_S_PER_S_MAX: f64 = 5.0;
 
 #[cfg(test)]
 mod tests {
@@ -225,6 +221,5 @@ mod tests {
         assert!((node(4.0, 0.0).delay_caused_by_arrival(1.0, 10.0) - 1.0).abs() < 1e-9);
         assert_eq!(node(4.0, 0.0).time_gained_by_departure(1.0, 10.0), 0.0);
         assert!((node(5.0, 0.0).time_gained_by_departure(1.0, 10.0) - 1.0).abs() < 1e-9);
-        assert_eq!(node(4.0, 3000.0).time_gained_by_departure(1.0, 2500.0), 5.0);
     }
 }

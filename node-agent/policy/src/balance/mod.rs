@@ -28,8 +28,8 @@
 //!
 //! - The target decides, using its actual load and its reservations.
 //!   - All nodes that see the same stale gossip send their programs to the same node.
-//! - A target's last free cores carry a penalty, and only part of the gain from a
-//!   faster CPU counts ([`Tunables::faster_cpu_discount`]).
+//! - A target's last free cores carry a penalty, and only part of the gain from a faster CPU counts
+//!   ([`Tunables::faster_cpu_discount`]).
 //!   - Long-running programs take the best nodes, and new programs, most of which are short, wait for them.
 //! - The effect on the other processes of both nodes counts.
 //!   - One program gains what several lose.

@@ -26,8 +26,7 @@ pub struct Program<'a> {
 #[must_use]
 pub fn cost(program: &Program<'_>, node: &NodeLoad, distance: &RttEstimates, tunables: &Tunables) -> f64 {
     let after = node.plus_load(program.demand, program.mem_mib);
-    let others_delay = DELAY_TO_OTHERS_WEIGHT
-        * node.delay_caused_by_arrival(program.demand, program.mem_mib).min(DELAY_TO_OTHERS_COST_MAX);
+    let others_delay = DELAY_TO_OTHERS_WEIGHT * node.delay_caused_by_arrival(program.demand, program.mem_mib);
     let memory_penalty =
         (after.memory_used_fraction() - tunables.avoid_memory_fraction).max(0.0) * MEMORY_PENALTY_WEIGHT;
     let is_home = node.node == program.affinity.home;
@@ -92,10 +91,6 @@ pub fn estimate(home_cost: f64, target_cost: f64) -> Estimate {
         ..Estimate::default()
     }
 }
-
-/// Cap on the delay to a node's other processes that is added to the cost of placing a new program there. It is capped
-/// because the new program may exit at once.
-const DELAY_TO_OTHERS_COST_MAX: f64 = 3.0;
 
 /// Weight of the delay to other processes, relative to the program's own time. Most new programs are short, but most of
 /// those already running are long, and a second matters less to them. Tuned on the reference workload: a higher weight

@@ -270,7 +270,6 @@ impl Surroundings {
             return offers.into_iter().map(propose).collect();
         }
         let processes: Vec<_> = residents.iter().map(|(id, one)| one.as_process(*id, self)).collect();
-
         let rank = if cause == Cause::Memory { memory_relief::rank } else { migration::rank };
         rank(self, &processes, tunables)
     }

@@ -139,7 +139,6 @@ pub(super) fn run_and_guest_if_eligible(
     status: &WardenStatus,
 ) -> Option<(RunMark, NodeId)> {
     let (programs, first) = (context.programs, &status.process);
-
     let members = status.processes.iter().filter_map(|member| programs.managed.get(member.pid));
     let ages = members.filter_map(|managed| procfs::process_age(managed.start_ticks));
     if !state.gate.can_rebalance(context.jobs) || !adoption::may_adopt(ages) {

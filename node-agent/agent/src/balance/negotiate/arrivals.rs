@@ -54,7 +54,6 @@ impl Arrivals {
         let CapacityRequest { ref usage, cause, source, benefit_min_s, ref previous_nodes } = *request;
         let reported = source.load().ok().filter(|_| usage.process.home == from && usage.is_valid());
         let source = reported.ok_or(Refusal::InvalidRequest)?;
-
         let now = context.now;
         let history = MigrationHistory::from_previous_nodes(previous_nodes.iter().copied(), now);
         // Cap the demand at this node's cores, so that an inflated request cannot drive away the processes that run
