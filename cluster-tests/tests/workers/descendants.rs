@@ -103,6 +103,7 @@ fn ps_shows_tree_job_and_migration_blocker(lab: &Lab) {
     });
     assert!(blocker.contains("shared with a file"), "{blocker}");
     assert!(lineage(lab, leaf).unwrap()["hold"].is_null());
+    assert_eq!(lineage(lab, held).unwrap()["hold_code"], "shared_file");
 
     let table = homing_output(lab, &["ps"]);
     let has_cell = |row: &str, cell: &str| row.split_whitespace().any(|word| word == cell);

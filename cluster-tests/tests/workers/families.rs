@@ -134,7 +134,9 @@ fn a_family_that_overloads_its_guest_splits(lab: &Lab) {
             workers.map(|pid| process(lab, pid).filter(|process| process["state"] != "moving"));
         one.zip(other).is_some_and(|(one, other)| one["at"] != other["at"])
     });
-    assert!(homing_output(lab, &["events", "--json"]).contains("2 of them are busy at"), "{}", report(lab));
+    let events = homing_output(lab, &["events", "--json"]);
+    assert!(events.contains("2 of them are busy at"), "{}", report(lab));
+    assert!(events.contains(r#""reason_code":"spreading""#), "{events}");
     assert_eq!(shell.finish(run), shell.run(command));
     shell.wait_for_empty_guests();
 }

@@ -345,6 +345,9 @@ pub struct WardenStatus {
     /// Whether the family would survive the loss of its guest. Only home wardens report it, and only if recovery is on.
     #[serde(default, with = "added")]
     pub recovery: Option<RecoveryStatus>,
+    /// The kind of reason in `file_cache_off`.
+    #[serde(default, with = "added")]
+    pub file_cache_off_code: Option<ReasonCode>,
 }
 
 /// Whether a family that is away could continue from its recovery point.
@@ -380,6 +383,7 @@ impl WardenStatus {
             remote_access_percent: 0,
             cached_calls: 0,
             file_cache_off: None,
+            file_cache_off_code: None,
             recovery: None,
         }
     }

@@ -147,6 +147,22 @@ pub enum ReasonCode {
     Immobile,
     /// Processes have outlived their task.
     Leftovers,
+    /// The process has migrated because it gains from the load or the speed of another node.
+    Load,
+    /// The process has left a node whose owner is using it.
+    Reclaimed,
+    /// The process has left a node that is being drained.
+    Drained,
+    /// The process's home has recalled it.
+    Recalled,
+    /// The process has come home because its forwarded calls overload its home.
+    CallCost,
+    /// The family has come home so that its processes can spread over several nodes.
+    Spreading,
+    /// The process has come home to be saved in a checkpoint.
+    Checkpoint,
+    /// A setting has turned the feature off.
+    TurnedOff,
     /// The reason has no code of its own.
     Other,
     /// An older or newer release has given the reason.

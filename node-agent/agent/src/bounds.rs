@@ -44,6 +44,7 @@ pub(crate) fn truncate_report(mut report: Report) -> Report {
         if let Some(lineage) = lineage {
             lineage.job.iter_mut().for_each(|job| truncate(job, JOB_LABEL_BYTES_MAX));
             lineage.obstacle = lineage.obstacle.take().map(|_| String::new());
+            lineage.obstacle_code = None;
         }
         [command, user, home, at].into_iter().for_each(|name| truncate(name, REPORT_NAME_BYTES_MAX));
     }
@@ -165,6 +166,7 @@ mod tests {
                 parent: Some(u32::MAX),
                 job: Some(long()),
                 obstacle: Some(long()),
+                obstacle_code: Some(machine::reason::ReasonCode::SharedFile),
                 pinned: true,
                 run: Some(protocol::view::RunOutlook {
                     gain_percent: u32::MAX,
@@ -211,6 +213,7 @@ mod tests {
                 text: long(),
                 kind,
                 user: Some(long()),
+                reason_code: Some(machine::reason::ReasonCode::HomeSharedCooldown),
             };
             (number, event)
         };
@@ -243,6 +246,7 @@ mod tests {
             repeats_rows: false,
         };
         let truncated = truncate_report(report);
+        assert_eq!(truncated.processes[0].lineage.as_ref().unwrap().obstacle_code, None);
         assert_eq!(truncated.events.last().map(|(number, _)| *number), Some(99));
         wire::check_round_trip(&PeerRequest::Report(Box::new(truncated.clone()))).unwrap();
         let request = bounded_report_request(truncated);

@@ -108,6 +108,7 @@ impl PlacementQuery {
             cached_calls: family.map_or(0, |family| family.status.cached_calls),
             file_cache_off: family
                 .and_then(|family| family.status.file_cache_off.as_deref().map(String::from)),
+            file_cache_off_code: family.and_then(|family| family.status.file_cache_off_code),
             recovery: family.and_then(|family| family.status.recovery.as_ref()).map(describe_recovery),
             at,
         };

@@ -64,6 +64,7 @@ const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[cfg(test)]
 mod tests {
+    use machine::reason::ReasonCode;
     use protocol::view::{EventKind, EventLevel};
 
     use super::*;
@@ -78,6 +79,7 @@ mod tests {
             text: "ended".into(),
             kind: EventKind::JobEnded { job: 7, code: 0, tasks: 2, failed: 0 },
             user: Some("ana".into()),
+            reason_code: None,
         };
         assert_eq!(dated_line(&event, UtcOffset::UTC), "1970-01-02 00:01:01  ana       ended\n");
         let expected = serde_json::json!({
@@ -85,5 +87,7 @@ mod tests {
             "type": "job_ended", "user": "ana", "data": { "job": 7, "code": 0, "tasks": 2, "failed": 0 },
         });
         assert_eq!(serde_json::to_value(EventJson::new(&event)).unwrap(), expected);
+        let event = LoggedEvent { reason_code: Some(ReasonCode::CallCost), ..event };
+        assert_eq!(serde_json::to_value(EventJson::new(&event)).unwrap()["reason_code"], "call_cost");
     }
 }

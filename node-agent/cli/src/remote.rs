@@ -66,5 +66,6 @@ pub(super) fn apply_private_details(process: &mut Process, details: &PrivateDeta
     process.command.clone_from(&details.command);
     if let Some(lineage) = &mut process.lineage {
         lineage.obstacle.clone_from(&details.obstacle);
+        lineage.obstacle_code = details.obstacle_code;
     }
 }

@@ -6,6 +6,7 @@
 use cluster::queue::RunObstacle;
 pub use ipc_messages::control::GuestSilence;
 use ipc_messages::control::RecoveryStatus;
+use machine::reason::ReasonCode;
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr};
 use transport::wire::added;
@@ -312,6 +313,9 @@ pub struct ProcessDetails {
     /// For the first process of a run or job, how that has done so far.
     #[serde(default, with = "added", skip_serializing_if = "Option::is_none")]
     pub run: Option<RunOutlook>,
+    /// The kind of reason in `hold`. It is absent if the caller may not read that, or if the home has release 0.3.0 or earlier.
+    #[serde(rename = "hold_code", default, with = "added", skip_serializing_if = "Option::is_none")]
+    pub obstacle_code: Option<ReasonCode>,
 }
 
 /// The main figures of a run's report. They are rounded, so that they rarely change while the run is steady.

@@ -245,6 +245,21 @@ fn json_lists_confinement_and_lineage_beside_the_processes_and_omits_the_kind_of
 }
 
 #[test]
+fn the_codes_of_a_view_are_in_json_and_take_no_bytes_in_the_legacy_encoding() {
+    let mut coded = view();
+    coded.events[0].reason_code = Some(ReasonCode::Load);
+    coded.processes[0].lineage.as_mut().unwrap().obstacle_code = Some(ReasonCode::SharedFile);
+    let json = serde_json::to_value(coded.as_json()).unwrap();
+    assert!(
+        json["events"][0]["reason_code"] == "load" && json["lineage"][0]["hold_code"] == "shared_file",
+        "{json}"
+    );
+    assert_eq!(extensible::decode::<View>(&extensible::encode(&coded).unwrap()).unwrap(), coded);
+    let legacy = |view| Response::View(Box::new(view)).encode_legacy().unwrap();
+    assert_eq!(legacy(coded), legacy(view()));
+}
+
+#[test]
 fn a_return_home_is_read_from_wardens_of_any_version() {
     let homecoming = |cause| CameHomeRecord { command: "sim".into(), cause, uid: None, is_recovery: false };
     let without_uid = transport::wire::extensible::encode(&("sim", RecallCause::Fork(4711))).unwrap();
@@ -272,6 +287,7 @@ fn event(text: &str, kind: EventKind) -> LoggedEvent {
         text: text.into(),
         kind,
         user: None,
+        reason_code: None,
     }
 }
 

@@ -111,6 +111,7 @@ fn report() -> Report {
             parent: Some(76),
             job: Some("71_3".into()),
             obstacle: Some(String::new()),
+            obstacle_code: None,
             pinned: false,
             run: Some(model::RunOutlook { gain_percent: 250, covered_percent: Some(80), obstacle: None }),
         }),
@@ -138,6 +139,7 @@ fn report() -> Report {
         text: "moved".into(),
         kind: model::EventKind::CameHome { cause: RecallCause::Fork(77) },
         user: Some("ana".into()),
+        reason_code: None,
     };
     let in_progress = model::MoveInProgress {
         process: process_ref,
@@ -375,6 +377,7 @@ fn messages_of_users_and_answers_to_them() {
             forwarded_calls: 7,
             cached_calls: 9,
             file_cache_off: None,
+            file_cache_off_code: None,
             recovery: None,
             stays_home: None,
             stay_code: None,
@@ -456,6 +459,7 @@ fn messages_between_agent_and_warden() {
             remote_access_percent: 3,
             cached_calls: 0,
             file_cache_off: None,
+            file_cache_off_code: None,
             recovery: None,
         };
         let requests = [

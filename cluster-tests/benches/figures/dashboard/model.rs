@@ -67,6 +67,7 @@ impl Model {
             text: format!("event {number}: {} is connected", node_name(number % NODES)),
             kind: EventKind::Other,
             user: None,
+            reason_code: None,
         };
         let moving = |index: u32| MoveInProgress {
             process: self.process(index).id(),
@@ -133,6 +134,7 @@ impl Model {
             command: format!("/opt/bin/{} --input /data/part-{}.h5", process.command, process.pid),
             process: process.id(),
             obstacle: None,
+            obstacle_code: None,
         };
         (0..PROCESSES).map(|index| details(self.process(index))).collect()
     }

@@ -24,6 +24,7 @@ use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::time::{Duration, Instant};
 
 use machine::pid::{HomePid, LocalPid};
+use machine::reason::{Reason, ReasonCode};
 use machine::sys::lease;
 use rustix::fs::CWD;
 
@@ -111,12 +112,13 @@ impl Promiser {
 
     /// Returns why the family gets no promises, or none in its working directory, if it has asked for one.
     #[must_use]
-    pub fn refusal(&self) -> Option<String> {
-        let over_budget =
-            self.over_budget_at.map(|_| "the user's share of home's memory for it is full".into());
-        self.refusal.clone().or(over_budget).or_else(|| {
+    pub fn refusal(&self) -> Option<Reason> {
+        let over_budget = self
+            .over_budget_at
+            .map(|_| ReasonCode::Memory.because("the user's share of home's memory for it is full"));
+        self.refusal.as_ref().map(|reason| ReasonCode::Other.because(reason)).or(over_budget).or_else(|| {
             let reason = self.session.as_ref()?.0.lock().cwd_refusal?;
-            Some(format!("{reason} (only for the working directory)"))
+            Some(ReasonCode::Other.because(format!("{reason} (only for the working directory)")))
         })
     }
 

@@ -34,6 +34,8 @@ impl HomeWarden {
         let mut refused_calls = self.guests.refused_calls.total();
         let denied_at_home = self.family.deputy.iter().flat_map(|deputy| deputy.policy.denied_calls());
         refused_calls.extend(denied_at_home.map(|(name, count)| (name.to_owned(), count)));
+        let file_cache_off =
+            self.current_guest().and_then(|guest| guest.file_promises.why_off(self.family.deputy.as_ref()));
         FromWarden::Status(WardenStatus {
             pid: std::process::id(),
             key: self.context.key.hash(),
@@ -51,10 +53,8 @@ impl HomeWarden {
             refused_calls,
             remote_access_percent: self.latest_trips.percent(),
             cached_calls: self.calls.cached_calls,
-            file_cache_off: self
-                .current_guest()
-                .and_then(|guest| guest.file_promises.why_off(self.family.deputy.as_ref()))
-                .map(|reason| reason.as_str().into()),
+            file_cache_off_code: file_cache_off.as_ref().map(|reason| reason.code),
+            file_cache_off: file_cache_off.map(|reason| String::from(reason).into()),
             is_in_contact: self.current_guest().map(|guest| guest.link.is_in_contact()),
             guest_silence: self.current_guest().and_then(|guest| guest.silence(&self.recovery)),
             home_shared: self

@@ -6,6 +6,7 @@ use cluster::membership::node_number;
 use cluster::queue::Command;
 use machine::exit::{ExitCode, Failure, error_chain};
 use machine::procfs::Process;
+use machine::reason::ReasonCode;
 use protocol::api::{Request, Response};
 
 use super::Agent;
@@ -30,7 +31,11 @@ impl Agent {
         }) {
             match action {
                 AwayAction::Migrate { process, to, reason } => {
-                    _ = self.start_automatic_move(process, node_number(to), reason)
+                    _ = self.start_automatic_move(
+                        process,
+                        node_number(to),
+                        ReasonCode::Reservation.because(reason),
+                    )
                 }
                 AwayAction::Log(entry) => self.log_events([entry]),
             }

@@ -4,7 +4,8 @@ use cluster::membership::node_number;
 use machine::clock::thread_cpu_time;
 use machine::exit::{ExitCode, Failure};
 use machine::procfs;
-use policy::balance::{NodeNumber, ReturnReason};
+use machine::reason::{Reason, ReasonCode};
+use policy::balance::{Cause, NodeNumber, ReturnReason};
 use protocol::api::{MoveRequest, Target};
 use protocol::control::MoveReport;
 use protocol::peer::{PeerRequest, PeerResponse};
@@ -72,21 +73,30 @@ impl Agent {
                 });
             }
             Action::StartMigration { negotiation, decision } => {
-                let reason = decision.describe(|number| self.peers.name_of_number(number));
+                let code = match decision.cause {
+                    Cause::Benefit | Cause::Start => ReasonCode::Load,
+                    Cause::Memory => ReasonCode::Memory,
+                    Cause::Owner => ReasonCode::Reclaimed,
+                    Cause::Drain => ReasonCode::Drained,
+                    Cause::Recall => ReasonCode::Recalled,
+                };
+                let reason = code.because(decision.describe(|number| self.peers.name_of_number(number)));
                 let started = self.start_automatic_move(negotiation.process(), decision.target.node, reason);
                 let to = started.then_some(decision.target.node);
                 self.balancer.finish_negotiation(*negotiation, to, self.started_at.elapsed());
             }
             Action::Recall { process, reason } => {
                 let reason = match reason {
-                    ReturnReason::Costly(cost) => format!("its calls overload its home; it {cost}"),
+                    ReturnReason::Costly(cost) => {
+                        ReasonCode::CallCost.because(format!("its calls overload its home; it {cost}"))
+                    }
                     ReturnReason::Crowded { busy_count, guest } => {
                         let (demand, cores, at) =
                             (guest.demand(), guest.cores(), self.peers.name_of_number(guest.node));
-                        format!(
+                        ReasonCode::Spreading.because(format!(
                             "its processes can spread only from home; {busy_count} of them are busy at {at}, whose load is \
                              {demand:.1} on {cores:.1} cores"
-                        )
+                        ))
                     }
                 };
                 self.start_automatic_move(process, node_number(self.node.me.id), reason);
@@ -99,7 +109,8 @@ impl Agent {
                 let command =
                     self.programs.managed.last_reading(pid).map_or("", |reading| &reading.process.comm);
                 let text = format!("{pid} {command} was not migrated");
-                let subject = subject.with_private_reason(owner, failure.why.join("; "));
+                let subject =
+                    subject.with_private_reason(owner, failure.stated_cause.because(failure.why.join("; ")));
                 self.log_events([(EventLevel::Info, subject, text)]);
             }
         }
@@ -110,7 +121,7 @@ impl Agent {
         &mut self,
         process: ProcessId,
         to: NodeNumber,
-        reason: String,
+        reason: Reason,
     ) -> bool {
         let target = Target::Node(self.peers.name_of_number(to));
         let Some(pid) = self.programs.representative_pid(&process) else { return false };

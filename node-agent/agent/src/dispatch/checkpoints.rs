@@ -10,6 +10,7 @@ use machine::exit::{ExitCode, Failure, OrFail};
 use machine::losses::restore_socket_path;
 use machine::procfs::start_unix_ms;
 use machine::procfs::{self, Process};
+use machine::reason::ReasonCode;
 use machine::units::format_mib;
 use machine::user_process::PinnedProcess;
 use protocol::api::{MoveRequest, Response, Target};
@@ -114,7 +115,8 @@ impl Agent {
                 self.check_fits_at_home(process)?;
                 let request = MoveRequest { pid: process.pid, to: Target::Home, dry_run: false, wait: true };
                 if let Some((process, order)) = self.check_move(caller, &request, Sharing::Together)? {
-                    self.start_move(&process, order, true, Some(reply), Some("for a checkpoint".into()));
+                    let reason = ReasonCode::Checkpoint.because("for a checkpoint");
+                    self.start_move(&process, order, true, Some(reply), Some(reason));
                     return Ok(());
                 }
             }

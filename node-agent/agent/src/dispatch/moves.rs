@@ -3,6 +3,7 @@
 use cluster::membership::node_number;
 use machine::exit::{ExitCode, Failure};
 use machine::procfs::Process;
+use machine::reason::Reason;
 use protocol::api::{MoveRequest, Request, Response};
 use protocol::control::{Sharing, WardenStatus};
 use protocol::view::{EventKind, EventLevel};
@@ -68,7 +69,7 @@ impl Agent {
         order: MoveCommand,
         wait: bool,
         reply: Option<ReplySender>,
-        reason: Option<String>,
+        reason: Option<Reason>,
     ) {
         let order = MoveCommand { is_automatic: reason.is_some(), ..order };
         if !order.dry_run {

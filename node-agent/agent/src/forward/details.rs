@@ -57,12 +57,14 @@ impl ProcessRegistry {
         let readable = processes.filter(|process| Owner::of_process(process).trusts(caller));
         let processes: Vec<_> = readable.take(VIEW_PROCESSES_MAX).collect();
         let mut lines = command_lines(&processes, caller);
-        let details = processes.into_iter().map(|process| PrivateDetails {
-            process: ProcessRef { home: self.supervisor.node_name.clone(), pid: process.pid },
-            obstacle: self
-                .migration_obstacle(process.pid)
-                .map(|reason| truncate_command(&reason.to_string())),
-            command: lines.remove(&process.pid).unwrap_or(process.comm),
+        let details = processes.into_iter().map(|process| {
+            let obstacle = self.migration_obstacle(process.pid);
+            PrivateDetails {
+                process: ProcessRef { home: self.supervisor.node_name.clone(), pid: process.pid },
+                obstacle_code: obstacle.as_ref().map(|reason| reason.code),
+                obstacle: obstacle.map(|reason| truncate_command(&reason.to_string())),
+                command: lines.remove(&process.pid).unwrap_or(process.comm),
+            }
         });
         details.collect()
     }

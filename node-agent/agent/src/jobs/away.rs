@@ -10,6 +10,7 @@ use jobs::away::{AwayTask, DEADLOCK_TIMEOUT, DeadlockWatch, Step, decode_attempt
 use jobs::capacity::{NodeCapacity, WaitReason};
 use jobs::record::TaskRecord;
 use machine::away_task::AwayMark;
+use machine::reason::ReasonCode;
 use machine::units::format_mib;
 use protocol::view::{ClosedReason, EventLevel, NodeState};
 use transport::{NodeId, ProcessId};
@@ -383,7 +384,7 @@ fn propose_in_background(jobs: &Jobs, command: Option<Command>) {
 }
 
 fn wait_event(jobs: &Jobs, pid: u32, job: &Job, task: &MarkedTask, seen: &AwayTask<'_>) -> LogEntry {
-    let reason = match task.mark.pause_reason() {
+    let reason: String = match task.mark.pause_reason() {
         _ if seen.needs_home && seen.host.is_none() => "it has had to come home, and is stopped".into(),
         Some(need) if seen.needs_home => format!("it is paused, and must come home for {need}"),
         _ if seen.needs_home => "it is paused, and must come home".into(),
@@ -394,7 +395,11 @@ fn wait_event(jobs: &Jobs, pid: u32, job: &Job, task: &MarkedTask, seen: &AwayTa
         (job.task_label(task.id.index), format_mib(job.spec.memory_bytes), &jobs.me.name);
     let subject = EventSubject::process(home, pid).with_user(Some(job.owner.uid));
     let text = format!("job {label} waits for {size} at its home {home}");
-    (EventLevel::Info, subject.with_private_reason(job.owner.uid, reason), text)
+    (
+        EventLevel::Info,
+        subject.with_private_reason(job.owner.uid, ReasonCode::Reservation.because(reason)),
+        text,
+    )
 }
 
 fn deadlock_end(jobs: &Jobs) -> AttemptEnd {

@@ -11,6 +11,7 @@ use jobs::reconcile::SuspensionReport;
 use jobs::record::{RecordState, TaskRecord};
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure};
+use machine::reason::ReasonCode;
 use protocol::api::job_client::resumption::ResumptionStatus;
 use protocol::api::jobs::JobResponse;
 use protocol::view::EventLevel;
@@ -56,6 +57,7 @@ impl Jobs {
             SuspensionReport::Held(reason) => ("could not be resumed, and is held", reason),
             SuspensionReport::Lost(reason) => ("could not be resumed, and has lost its progress", reason),
         };
+        let reason = ReasonCode::Suspended.because(reason);
         Some((EventLevel::Warning, subject.with_private_reason(uid, reason), format!("job {label} {what}")))
     }
 

@@ -53,5 +53,6 @@ fn end_event(job: &Job) -> Option<LoggedEvent> {
         text: format!("job {}{name} has ended: {outcome}", job.id),
         kind: EventKind::JobEnded { job: job.id, code, tasks, failed },
         user: Some(user_name(job.owner.uid)),
+        reason_code: None,
     })
 }

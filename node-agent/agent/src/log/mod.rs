@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use cluster::State;
 use machine::accounts::user_name;
 use machine::clock::unix_ms;
+use machine::reason::{Reason, ReasonCode};
 use protocol::view::{EventKind, EventLevel, LoggedEvent, ProcessRef};
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
@@ -30,7 +31,7 @@ pub(super) struct EventLog {
     node_name: String,
     own_events: EventRing,
     /// The private reasons of this node's events, by sequence number. They are neither saved nor sent to other nodes.
-    reasons: BTreeMap<u64, Private<String>>,
+    reasons: BTreeMap<u64, Private<Reason>>,
     last_own_sequence: u64,
     /// Index of the Raft log entry up to which the ends of jobs have been logged.
     checked_index: u64,
@@ -83,9 +84,10 @@ impl EventLog {
         subject: EventSubject,
         text: impl Into<Text>,
     ) {
-        let EventSubject { process, node, user, kind, reason } = subject;
+        let EventSubject { process, node, user, kind, reason_code, reason } = subject;
         let text = String::from(text.into());
-        let event = truncate_event(LoggedEvent { at_unix_ms, level, process, node, text, kind, user });
+        let event =
+            truncate_event(LoggedEvent { at_unix_ms, level, process, node, text, kind, user, reason_code });
         tracing::info!(target: "event", "{}", with_reason(&event, reason.as_ref(), Caller::ROOT).text);
         self.last_own_sequence += 1;
         self.own_events.push(REPORTED_EVENTS_MAX, self.last_own_sequence, event.clone());
@@ -175,10 +177,11 @@ fn reversed(events: impl Iterator<Item = LoggedEvent>) -> Vec<LoggedEvent> {
 }
 
 /// Returns an event as the caller may see it.
-fn with_reason(event: &LoggedEvent, reason: Option<&Private<String>>, caller: Caller) -> LoggedEvent {
+fn with_reason(event: &LoggedEvent, reason: Option<&Private<Reason>>, caller: Caller) -> LoggedEvent {
     match reason.and_then(|reason| reason.reveal(caller)) {
         Some(reason) => {
-            truncate_event(LoggedEvent { text: format!("{}: {reason}", event.text), ..event.clone() })
+            let text = format!("{}: {reason}", event.text);
+            truncate_event(LoggedEvent { text, reason_code: Some(reason.code), ..event.clone() })
         }
         None => event.clone(),
     }
@@ -196,8 +199,10 @@ pub(super) struct EventSubject {
     pub(super) process: Option<ProcessRef>,
     pub(super) node: Option<String>,
     pub(super) user: Option<String>,
+    /// The code of a reason that the event's text shows to everyone.
+    pub(super) reason_code: Option<ReasonCode>,
     kind: EventKind,
-    reason: Option<Private<String>>,
+    reason: Option<Private<Reason>>,
 }
 
 impl EventSubject {
@@ -219,8 +224,9 @@ impl EventSubject {
 
     /// Adds a reason that follows the event's text for user `uid` and root on this node, since it can name files.
     #[must_use]
-    pub(super) fn with_private_reason(self, uid: u32, reason: String) -> EventSubject {
-        EventSubject { reason: Some(Private::new(Owner::Local(uid), Text::from(reason).into())), ..self }
+    pub(super) fn with_private_reason(self, uid: u32, reason: Reason) -> EventSubject {
+        let reason = reason.map(|text| Text::from(text).into());
+        EventSubject { reason: Some(Private::new(Owner::Local(uid), reason)), ..self }
     }
 
     /// Names the user of a process, which cannot be looked up once it has exited.
@@ -277,13 +283,18 @@ mod tests {
             log.record(
                 0,
                 EventLevel::Info,
-                EventSubject::default().with_private_reason(1501, reason.into()),
+                EventSubject::default().with_private_reason(1501, ReasonCode::Mapping.because(reason)),
                 "no",
             );
         }
         let texts = |uid| log.latest(2, Caller { uid, ..Caller::ROOT }).into_iter().map(|event| event.text);
         assert!(texts(1501).eq(["no: first", "no: second"]) && texts(1502).eq(["no", "no"]));
         assert_eq!(log.own_events()[0].1.text, "no");
+        let code = |uid| log.latest(1, Caller { uid, ..Caller::ROOT })[0].reason_code;
+        assert_eq!(
+            [code(1501), code(1502), log.own_events()[0].1.reason_code],
+            [Some(ReasonCode::Mapping), None, None]
+        );
     }
 
     #[test]

@@ -130,8 +130,10 @@ impl FinishedMove {
     /// Returns the event to log. The balancer reports the failures of its own migrations.
     pub(crate) fn log_entry(&self) -> Option<LogEntry> {
         let (order, MoveDetails { command, reason, uid, .. }) = (self.mover.command(), &self.origin);
+        let (reason_code, reason) = reason.as_ref().map(|reason| (reason.code, reason.to_string())).unzip();
         let (from, to, reason) = (order.from.clone(), order.to.clone(), reason.as_deref());
-        let subject = EventSubject::process(&order.home, order.pid).with_user(Some(*uid));
+        let mut subject = EventSubject::process(&order.home, order.pid).with_user(Some(*uid));
+        subject.reason_code = reason_code;
         match &self.outcome {
             MoveOutcome::Moved(report) => {
                 let (epoch, pause_us) = (report.epoch.0, report.pause_us);
@@ -143,7 +145,8 @@ impl FinishedMove {
                 ))
             }
             MoveOutcome::Failed(failure) if reason.is_none() && !order.dry_run => {
-                let subject = subject.with_private_reason(*uid, failure.why.join("; "));
+                let subject =
+                    subject.with_private_reason(*uid, failure.stated_cause.because(failure.why.join("; ")));
                 let text = format!("{} {command}: {}", order.pid, failure.what);
                 Some((EventLevel::Warning, subject.with_kind(EventKind::MigrationFailed { from, to }), text))
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use machine::clock::unix_ms;
-use machine::reason::ReasonCode;
+use machine::reason::{Reason, ReasonCode};
 use protocol::api::Response;
 use protocol::control::{FromWarden, ToWarden};
 use protocol::view::{MoveInProgress, ProcessRef};
@@ -47,7 +47,7 @@ pub(super) struct MoveDetails {
     pub(super) reply: Option<ReplySender>,
     pub(super) client_waits: bool,
     /// Why the load balancer started this migration; `None` for a manual one.
-    pub(super) reason: Option<String>,
+    pub(super) reason: Option<Reason>,
     /// For a manual migration, whether the family was already pinned (excluded from load balancing) before it.
     pub(super) was_pinned: Option<bool>,
 }
@@ -92,7 +92,7 @@ impl ActiveMoves {
             bytes_sent: 0,
             bytes_total: None,
             started_unix_ms: unix_ms(),
-            reason: origin.reason.clone(),
+            reason: origin.reason.clone().map(String::from),
         };
         let (mover, actions) = Mover::start(command, now);
         self.active.insert(self.last_move_id, ActiveMove { mover, origin, to_warden: None, progress });

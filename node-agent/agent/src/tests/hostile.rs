@@ -232,6 +232,7 @@ async fn oversized_texts_do_not_break_connections() {
                 text,
                 kind: Default::default(),
                 user: None,
+                reason_code: None,
             },
         )
     };

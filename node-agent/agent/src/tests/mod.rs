@@ -190,6 +190,7 @@ impl TestAgent {
             remote_access_percent: 0,
             cached_calls: 0,
             file_cache_off: None,
+            file_cache_off_code: None,
             recovery: None,
         }
     }
@@ -314,6 +315,7 @@ async fn a_move_that_a_sharers_move_includes_is_not_logged_as_failed() {
         alpha.agent.on_move_failed(process, &failure, None);
         let events = alpha.agent.log.latest(usize::MAX, Caller::ROOT);
         assert_eq!(events.iter().any(|event| event.text.contains("was not migrated")), is_logged, "{code:?}");
+        assert_eq!(events.iter().any(|event| event.reason_code == Some(code)), is_logged, "{code:?}");
     }
 }
 

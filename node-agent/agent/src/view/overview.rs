@@ -74,10 +74,12 @@ impl ProcessRegistry {
     pub(crate) fn lineage(&self, pid: u32) -> ProcessDetails {
         let managed = &self.managed;
         let parent = managed.last_reading(pid).map(|observed| observed.process.parent);
+        let obstacle = self.migration_obstacle(pid);
         ProcessDetails {
             parent: parent.filter(|parent| managed.get(*parent).is_some()),
             job: self.attempt_of(pid).map(|attempt| attempt.label.clone()),
-            obstacle: self.migration_obstacle(pid).map(String::from),
+            obstacle_code: obstacle.as_ref().map(|reason| reason.code),
+            obstacle: obstacle.map(String::from),
             pinned: self.is_process_pinned(pid),
             run: self.outlook_of_run(pid),
         }
@@ -93,10 +95,12 @@ impl ProcessRegistry {
             }
             let own = managed.and_then(|_| self.managed.snapshot(process.pid));
             if !own.is_some_and(|own| Owner::of_process(&own).trusts(caller))
-                && let Some(ProcessDetails { obstacle: Some(obstacle), .. }) = &mut process.lineage
+                && let Some(ProcessDetails { obstacle: Some(obstacle), obstacle_code, .. }) =
+                    &mut process.lineage
             {
                 let (home, pid) = (&process.home, process.pid);
                 *obstacle = format!("the process's owner can see the reason with `homing why {home}/{pid}`");
+                *obstacle_code = None;
             }
         }
     }

@@ -199,6 +199,7 @@ mod tests {
             forwarded_calls: 0,
             cached_calls: 0,
             file_cache_off: None,
+            file_cache_off_code: None,
             recovery: None,
             stays_home: None,
             stay_code: None,

@@ -191,7 +191,12 @@ mod tests {
         };
         let mut cache = DetailsCache::default();
         let process = protocol::view::ProcessRef { home: "n2".into(), pid: 7 };
-        cache.update(vec![PrivateDetails { process, command: "sim --seed 3".into(), obstacle: None }]);
+        cache.update(vec![PrivateDetails {
+            process,
+            command: "sim --seed 3".into(),
+            obstacle: None,
+            obstacle_code: None,
+        }]);
         assert_eq!([shown(&cache, "ana"), shown(&cache, "bob")], ["sim --seed 3", "sim"]);
         cache.update(Vec::new());
         assert_eq!(shown(&cache, "ana"), "sim --seed 3");

@@ -1,5 +1,6 @@
 //! Requests that an agent forwards to another node on behalf of a local user.
 
+use machine::reason::ReasonCode;
 use serde::{Deserialize, Serialize};
 
 use super::Request;
@@ -26,6 +27,9 @@ pub struct PrivateDetails {
     pub command: String,
     /// Why the process cannot migrate, if that is known.
     pub obstacle: Option<String>,
+    /// The kind of that obstacle; `None` also from an older home.
+    #[serde(default, with = "transport::wire::added")]
+    pub obstacle_code: Option<ReasonCode>,
 }
 
 impl Request {

@@ -123,6 +123,9 @@ pub struct WhyReport {
     /// is also set where `stays_home` has no text.
     #[serde(default, with = "transport::wire::added")]
     pub stay_code: Option<String>,
+    /// The kind of reason in `file_cache_off`; `None` also if release 0.3.0 or earlier has given the reason.
+    #[serde(default, with = "transport::wire::added")]
+    pub file_cache_off_code: Option<ReasonCode>,
 }
 
 /// The writable memory that a process shares with others, and the cost of leaving it at home.

@@ -1,5 +1,6 @@
 //! View types for logged events and migrations in progress.
 
+use machine::reason::ReasonCode;
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 use transport::text::Text;
@@ -28,6 +29,10 @@ pub struct LoggedEvent {
     /// The owner of the job or process that the event concerns, if known.
     #[serde(default, with = "added", skip_serializing_if = "added::not_in_json")]
     pub user: Option<String>,
+    /// The kind of reason for an automatic migration, a failed migration, or a job that waits or cannot be suspended or
+    /// resumed. It is absent if `text` does not show the reason to the caller, and in the events of release 0.3.0 or earlier.
+    #[serde(default, with = "added", skip_serializing_if = "Option::is_none")]
+    pub reason_code: Option<ReasonCode>,
 }
 
 /// What happened to the process or node of a [`LoggedEvent`], in machine-readable form.

@@ -116,6 +116,7 @@ fn view() -> View {
             parent,
             job: job.map(Into::into),
             obstacle: obstacle.map(Into::into),
+            obstacle_code: None,
             pinned: false,
             run: job.map(|_| RunOutlook { gain_percent: 250, covered_percent: Some(80), obstacle: None }),
         })
@@ -302,5 +303,6 @@ fn event(age_s: u64, level: EventLevel, kind: EventKind, text: &str) -> LoggedEv
         text: text.into(),
         kind,
         user: None,
+        reason_code: None,
     }
 }

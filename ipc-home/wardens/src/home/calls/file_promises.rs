@@ -10,6 +10,7 @@ use ipc_home::channels::protocol::ProcessFd;
 use ipc_home::deputy::{Attachable, Deputy};
 use ipc_home::protocol::{Attachments, FromBody, ToBody};
 use machine::pid::LocalPid;
+use machine::reason::{Reason, ReasonCode};
 use machine::sys::lease;
 use tokio::sync::mpsc;
 
@@ -41,12 +42,14 @@ impl FilePromises {
     }
 
     /// Returns why the family gets no promises.
-    pub(crate) fn why_off(&self, deputy: Option<&Deputy>) -> Option<String> {
+    pub(crate) fn why_off(&self, deputy: Option<&Deputy>) -> Option<Reason> {
         match self.mode {
             _ if deputy.is_some_and(|deputy| deputy.policy.is_confined()) => {
-                Some("the program is confined".into())
+                Some(ReasonCode::Confined.because("the program is confined"))
             }
-            Mode::Off => Some("it is turned off for the program, its home or its guest".into()),
+            Mode::Off => {
+                Some(ReasonCode::TurnedOff.because("it is turned off for the program, its home or its guest"))
+            }
             Mode::Check | Mode::On => self.promiser.refusal(),
         }
     }

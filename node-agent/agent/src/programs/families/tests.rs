@@ -25,6 +25,7 @@ fn status(role: WardenRole, calls: u64) -> WardenStatus {
         remote_access_percent: 0,
         cached_calls: 0,
         file_cache_off: None,
+        file_cache_off_code: None,
         recovery: None,
     }
 }
