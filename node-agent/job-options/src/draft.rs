@@ -72,7 +72,7 @@ impl Draft {
     /// Returns the cores of each task.
     #[must_use]
     pub fn cpus(&self) -> u32 {
-        self.cpus.unwrap_or_else(|| self.slurm.cpus())
+        self.cpus.or(self.slurm.cpus()).unwrap_or(self.spec.cpus)
     }
 
     /// Returns the memory of each task, however it was requested.
@@ -122,7 +122,7 @@ impl Draft {
         let dir = if is_current { current_dir.to_owned() } else { current_dir.join(self.workdir()) };
         let mut spec = JobSpec {
             cpus: self.cpus(),
-            memory_bytes: self.memory_bytes().unwrap_or(0),
+            memory_bytes: self.memory_bytes().unwrap_or(self.spec.memory_bytes),
             resources: self.resources().into_iter().filter(|(_, count)| *count > 0).collect(),
             nodes: self.nodes.into(),
             not_nodes: self.not_nodes.into(),

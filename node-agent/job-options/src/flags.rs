@@ -52,7 +52,9 @@ impl<const IS_UPDATE: bool> FromArgMatches for JobFlags<IS_UPDATE> {
 }
 
 fn define(option: &'static JobOption) -> Arg {
-    let arg = Arg::new(option.name).long(option.name).short(option.short).help(option.help);
+    let default = option.default.as_ref().map(|value| format!(" [default: {value}]")).unwrap_or_default();
+    let arg =
+        Arg::new(option.name).long(option.name).short(option.short).help(option.help.to_owned() + &default);
     let check = move |text: &str| option.parse(text.as_ref()).map(|_| text.to_owned());
     let arg = match option.form {
         Form::Switch => return arg.action(ArgAction::SetTrue),

@@ -11,7 +11,7 @@ use protocol::api::details::{RequestDetails, TaskDetails};
 use protocol::api::jobs::JobRow;
 
 use crate::Draft;
-use crate::slurm::{Setter, Spelling};
+use crate::slurm::{Field, Scope, Setter, Spelling};
 use crate::values::ValueError;
 
 type ParseError = Box<dyn Error + Send + Sync>;
@@ -29,6 +29,8 @@ pub struct JobOption {
     pub form: Form,
     /// The options of `sbatch` that set it.
     pub spellings: Vec<Spelling>,
+    /// Its field in `scontrol update`.
+    pub slurm_field: Option<Field>,
     /// The title of its line in `homing show`.
     pub title: &'static str,
     /// Returns its value in `homing show`.
@@ -40,6 +42,7 @@ pub struct JobOption {
     pub(crate) value_name: &'static str,
     pub(crate) short: Option<char>,
     pub(crate) help: &'static str,
+    pub(crate) default: Option<String>,
     pub(crate) choices: Vec<PossibleValue>,
     pub(crate) synonym_of: Option<&'static str>,
     pub(crate) list: Option<fn(&mut Draft) -> &mut Vec<String>>,
@@ -130,6 +133,11 @@ impl JobOption {
         Self { help, ..self }
     }
 
+    /// Adds to the help the value that a job has without any option.
+    pub(crate) fn with_default(self, value: impl ToString) -> Self {
+        Self { default: Some(value.to_string()), ..self }
+    }
+
     pub(crate) fn short(self, letter: char) -> Self {
         Self { short: Some(letter), ..self }
     }
@@ -160,9 +168,21 @@ impl JobOption {
         Self { file_check: Some(parser(check, drop)), ..self }
     }
 
-    /// Adds options of `sbatch`, written as in an [`OptionTable`](crate::slurm::getopt::OptionTable).
+    /// Adds options of `sbatch`, written as in an [`OptionTable`](crate::slurm::getopt::OptionTable). `srun` has the first.
     pub(crate) fn slurm(mut self, entries: &'static str, set: Setter) -> Self {
-        self.spellings.push(Spelling { entries, set, input_variable: None, echo_variable: None });
+        self.spellings.push(Spelling {
+            entries,
+            set,
+            scope: Scope::Step,
+            input_variable: None,
+            echo_variable: None,
+        });
+        self
+    }
+
+    /// Restricts the commands that have the last spelling.
+    pub(crate) fn only_for(mut self, scope: Scope) -> Self {
+        self.spellings.last_mut().into_iter().for_each(|last| last.scope = scope);
         self
     }
 
@@ -188,6 +208,16 @@ impl JobOption {
         let update = flag(self.name, self.form, parse, move |job, value| job.changes.push(change(value)));
         let Self { value_name, short, warning, .. } = self;
         Self { update: Some(Box::new(Self { value_name, short, warning, help, ..update })), ..self }
+    }
+
+    /// Makes it a field of `scontrol update`.
+    pub(crate) fn scontrol(
+        self,
+        names: &'static [&'static str],
+        expected: &'static str,
+        parse: fn(&str) -> Option<JobChange>,
+    ) -> Self {
+        Self { slurm_field: Some(Field { names, expected, parse }), ..self }
     }
 
     pub(crate) fn shown(self, shown: fn(ShownJob<'_>) -> Option<String>) -> Self {

@@ -5,10 +5,13 @@ use std::sync::LazyLock;
 use clap::ValueEnum;
 use cluster::queue::{self, GPU_RESOURCE, Home, JobChange, PRIORITY_MAX, RETRIES_MAX, Restart, SignalTarget};
 use itertools::Itertools;
+use machine::clock::unix_ms;
 use machine::config::{RECOVERY_VARIABLE, parse_node_name};
 
 use crate::Form::{Amount, Indices, List, Path, Text, Variables, Word};
 use crate::option::{flag, list, raw_flag, slurm_only, switch};
+use crate::slurm::Scope::{BatchJob, WholeJob};
+use crate::slurm::values::{TIME_EXAMPLES, parse_memory};
 use crate::slurm::{clock, setters as slurm};
 use crate::values::{
     self, Recipients, parse_at_most, parse_byte_size, parse_duration, parse_duration_with_unit, to_ms,
@@ -24,6 +27,8 @@ macro_rules! table {
 
 /// All options, in the order of the help. Where two in one input set the same thing, the later row counts.
 pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
+    // The agent makes jobs too, so the defaults are those of `JobSpec`.
+    let unset = Draft::default();
     table! {
         /// Name of the job, usable instead of its number until it finishes; `_` is replaced by `-`
         flag("name NAME", Text, str::parse, |job, name| job.spec.name = Some(name))
@@ -35,7 +40,7 @@ pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
         /// Run an array of tasks, such as 0-99, 0-99%8 (8 at a time), 0-90:10 or 1,2,5-9; each gets its index in
         /// HOMING_TASK
         flag("array A-B[:STEP],...[%N]", Indices, str::parse, |job, array| job.spec.array = Some(array))
-            .slurm("array:a=", slurm::array).read_from("SBATCH_ARRAY_INX");
+            .slurm("array:a=", slurm::array).only_for(BatchJob).read_from("SBATCH_ARRAY_INX");
         slurm_only("account")
             .slurm("account:A=", |job, given| given.any_text().map(|text| job.spec.options.account = text))
             .read_from("SBATCH_ACCOUNT").echoed_in("SLURM_JOB_ACCOUNT")
@@ -44,19 +49,21 @@ pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
             .slurm("comment=", |job, given| given.any_text().map(|text| job.spec.options.comment = text))
             .shown(|job| job.request?.comment.clone());
         slurm_only("qos").slurm("qos:q=", |_, _| Ok(())).read_from("SBATCH_QOS").echoed_in("SLURM_JOB_QOS");
-        /// Number of cores that each task keeps busy, or 0 if it mostly waits; passed to it in HOMING_CPUS [default: 1]
-        flag("cpus N", Amount, str::parse, |job, cpus| job.cpus = Some(cpus)).short('c')
+        /// Number of cores that each task keeps busy, or 0 if it mostly waits; passed to it in HOMING_CPUS
+        flag("cpus N", Amount, str::parse, |job, cpus| job.cpus = Some(cpus)).short('c').with_default(unset.cpus())
             .overrides(|job| job.slurm.is_exclusive = false)
             .slurm("cpus-per-task:c=", |job, given| given.count().map(|n| job.slurm.cpus_per_task = Some(n)))
             .slurm("cpus-per-gpu=", |job, given| given.count().map(|n| job.slurm.cpus_per_gpu = Some(n)))
             .echoed_in("SLURM_CPUS_PER_GPU")
             .slurm("ntasks:n=", |job, given| given.count().map(|n| job.slurm.tasks = Some(n)))
             .slurm("ntasks-per-gpu=", |job, given| given.count().map(|n| job.slurm.tasks_per_gpu = Some(n)))
+            .only_for(BatchJob)
             .slurm("ntasks-per-node= tasks-per-node=", |job, given| {
                 given.count().map(|n| job.slurm.tasks_per_node = Some(n))
             })
             .echoed_in("SLURM_NTASKS_PER_NODE")
             .updated(str::parse, JobChange::Cpus, "The number of cores of each task, while none runs")
+            .scontrol(&["NumCPUs"], "a number above 0", |text| text.parse().ok().filter(|n| *n > 0).map(JobChange::Cpus))
             .shown(|job| Some(job.row.cpus.to_string()))
             .summarized(|job, _| Some(counted(job.cpus, "core")));
         /// Other devices for each task, such as fpga=1; it gets their IDs in HOMING_RESOURCE_FPGA and stays at its home
@@ -77,6 +84,7 @@ pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
             .slurm("mem-per-cpu=", slurm::memory).read_from("SBATCH_MEM_PER_CPU")
             .slurm("mem-per-gpu=", slurm::memory)
             .updated(parse_byte_size, JobChange::Memory, "The memory of each task, while none runs")
+            .scontrol(&["MinMemoryNode"], "a size such as 500M", |text| parse_memory(text).map(JobChange::Memory))
             .shown(|job| (job.row.memory_bytes > 0).then(|| (job.units.bytes)(job.row.memory_bytes)))
             .summarized(|job, units| (job.memory_bytes > 0).then(|| (units.bytes)(job.memory_bytes)));
         /// Kill a task whose processes use more memory than this, summed over all nodes
@@ -86,19 +94,21 @@ pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
         /// Terminate a task after this time, such as 30s, 10m, 1h30m or 1:30:00
         flag("time-limit TIME", Amount, parse_duration, |job, time| job.spec.time_limit_ms = Some(to_ms(time)))
             .warns(values::time_limit_warning)
-            .slurm("time:t=", slurm::time_limit).read_from("SBATCH_TIMELIMIT")
+            .slurm("time:t=", slurm::time_limit).only_for(WholeJob).read_from("SBATCH_TIMELIMIT")
             .updated(
                 values::parse_limit,
                 |limit| JobChange::TimeLimit(limit.0),
                 "The time limit of each task, or `none`; only root can extend it while a task runs",
             )
+            .scontrol(&["TimeLimit", "Time"], TIME_EXAMPLES, slurm::change_time_limit)
             .shown(|job| job.details.time_limit_ms.map(job.units.ms))
             .summarized(|job, units| Some(format!("at most {}", (units.ms)(job.time_limit_ms?))));
         /// The same as --time-limit, except that a number needs a unit
         flag("time TIME", Amount, parse_duration_with_unit, |job, time| job.spec.time_limit_ms = Some(to_ms(time)))
             .synonym_of("time-limit");
-        /// Priority among your own jobs; a higher value starts first [default: 50]
+        /// Priority among your own jobs; a higher value starts first
         flag("priority 0-100", Amount, parse_priority, |job, priority| job.spec.priority = priority)
+            .with_default(unset.spec.priority)
             .updated(parse_priority, JobChange::Priority, "The priority among your own jobs")
             .shown(|job| Some(job.row.priority.to_string()))
             .summarized(|job, _| Some(format!("priority {}", job.priority)));
@@ -107,19 +117,20 @@ pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
             .shown(|job| job.request?.is_preemptible.then(|| "yes".into()));
         /// Submit the job held, so that it starts only after `homing resume`
         switch("hold", |job| job.spec.options.starts_held = true)
-            .slurm("hold:H", |job, given| given.any_text().map(|_| job.spec.options.starts_held = true));
+            .slurm("hold:H", |job, given| given.any_text().map(|_| job.spec.options.starts_held = true)).only_for(BatchJob);
         /// Start no sooner than this: a delay such as 2h, or a local time such as 18:00 or 2027-03-01T18:00
         flag("begin WHEN", Word, values::parse_begin, |job, at| job.spec.options.begin_unix_ms = Some(at))
-            .slurm("begin:b=", slurm::begin)
+            .slurm("begin:b=", slurm::begin).only_for(WholeJob)
             .updated(
                 values::parse_begin,
                 JobChange::Begin,
                 "The earliest start of the waiting tasks: `now`, a delay such as 2h, or a local time such as 18:00",
             )
+            .scontrol(&["StartTime"], clock::EXAMPLES, |text| clock::parse(text, unix_ms(), true).map(JobChange::Begin))
             .shown(|job| job.details.begin_unix_ms.map(clock::format));
         /// Start after these jobs have succeeded; if one fails, this job is cancelled
         list("after JOB", values::parse_job, |job| &mut job.after)
-            .slurm("dependency:d=", slurm::dependencies)
+            .slurm("dependency:d=", slurm::dependencies).only_for(WholeJob)
             .shown(|job| Some(job.request?.after.iter().join(",")));
         /// Start after these jobs have finished, whether or not they succeeded
         list("after-any JOB", values::parse_job, |job| &mut job.after_any)
@@ -138,12 +149,12 @@ pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
         /// Never run the job on these nodes
         list("not-node NODE", values::parse_valid_node, |job| &mut job.not_nodes)
             .checked_in_files(parse_node_name)
-            .slurm("exclude:x=", |job, given| slurm::nodes(given).map(|nodes| job.not_nodes = nodes))
+            .slurm("exclude:x=", |job, given| slurm::nodes(given).map(|nodes| job.not_nodes = nodes)).only_for(WholeJob)
             .shown(|job| Some(job.request?.not_nodes.join(",")));
         /// Run the job only on nodes that have these labels
         list("label LABEL", str::parse, |job| &mut job.spec.options.labels)
             .overrides(withdraw_partition)
-            .slurm("constraint:C=", slurm::constraint).read_from("SBATCH_CONSTRAINT");
+            .slurm("constraint:C=", slurm::constraint).only_for(WholeJob).read_from("SBATCH_CONSTRAINT");
         slurm_only("partition")
             .slurm("partition:p=", |job, given| given.any_text().map(|p| job.spec.options.partition = p))
             .read_from("SBATCH_PARTITION").echoed_in("SLURM_JOB_PARTITION")
@@ -152,18 +163,20 @@ pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
         slurm_only("exclusive").slurm("exclusive?", slurm::exclusive);
         /// Send a signal some time before the time limit, such as USR1@2m
         flag("signal SIGNAL@TIME", Text, values::parse_early_signal, |job, early| job.signal = Some(early))
-            .slurm("signal=", slurm::early_signal).read_from("SBATCH_SIGNAL")
+            .slurm("signal=", slurm::early_signal).only_for(WholeJob).read_from("SBATCH_SIGNAL")
             .shown(show_early_signal);
-        /// The processes that get that signal [default: shell]
+        /// The processes that get that signal
         flag("signal-to WHOM", Text, values::parse_recipients, |job, whom| job.signal_to = whom)
+            .with_default(unset.signal_to)
             .choices(Recipients::value_variants().iter().filter_map(ValueEnum::to_possible_value));
         /// Retry a failed task up to this many times
         flag("retries N", Amount, |text| parse_at_most(text, RETRIES_MAX), |job, n| job.spec.retries = n)
             .shown(|job| Some(job.request?.retries).filter(|count| *count > 0).map(|n| n.to_string()));
         /// Whether to restart a task that was lost with its home or guest node: `always` or `never`. A restart may repeat
-        /// work that was already done [default: never]
+        /// work that was already done
         flag("restart WHEN", Text, str::parse::<Restart>, |job, when| job.spec.restart = when)
-            .slurm("requeue no-requeue", slurm::requeue)
+            .with_default(unset.spec.restart)
+            .slurm("requeue no-requeue", slurm::requeue).only_for(BatchJob)
             .shown(|job| job.request?.restarts.then(|| "always".into()));
         /// Run this shell command as a job of its own when the job has finished, however it has ended; it gets
         /// HOMING_ENDED_JOB, HOMING_ENDED_STATE, HOMING_ENDED_CAUSE and HOMING_ENDED_CODE

@@ -60,7 +60,8 @@ pub enum ValueError {
 }
 
 /// The processes of a task that get a signal.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, derive_more::Display)]
+#[display(rename_all = "lowercase")]
 pub enum Recipients {
     /// The job's own program, which is usually a shell
     #[default]

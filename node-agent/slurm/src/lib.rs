@@ -30,6 +30,9 @@ use nix::sys::signal::{SigSet, Signal};
 use output::print;
 use transport::escape;
 
+pub use scontrol::parse_changes;
+pub use srun::options::Step;
+
 /// The names of the commands.
 pub const COMMANDS: [&str; 9] =
     ["sacct", "sacctmgr", "sbatch", "scancel", "scontrol", "sinfo", "squeue", "srun", "sshare"];

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use cluster::queue::{ARRAY_TASKS_MAX, JOBS_MAX, JobChange};
 use itertools::Itertools;
+use job_options::slurm::Field;
 use machine::clock::unix_ms;
 use machine::exit::Failure;
 use protocol::api::details::{DetailsPages, DetailsQuery, RequestDetails, TaskDetails};
@@ -141,34 +142,26 @@ fn split_setting(setting: &str) -> (String, &str) {
     (name.to_ascii_lowercase(), value)
 }
 
-fn parse_changes(settings: &[&str]) -> Result<Vec<JobChange>, Failure> {
-    let mut changes = Vec::new();
-    for setting in settings {
-        let (name, value) = split_setting(setting);
-        let invalid = |expected| refusal(format!("{setting}: `{value}` is not {expected}"));
-        changes.push(match name.as_str() {
-            // The standard library would take `+5` for 5, and Slurm adds it to the limit.
-            "timelimit" | "time" => {
-                let limit = values::parse_time(value).filter(|_| !value.starts_with('+'));
-                let limit_ms = values::limit_ms(limit.ok_or_else(|| invalid(values::TIME_EXAMPLES))?);
-                JobChange::TimeLimit(Some(limit_ms).filter(|ms| *ms > 0))
-            }
-            "starttime" => JobChange::Begin(
-                clock::parse(value, unix_ms(), true).ok_or_else(|| invalid(clock::EXAMPLES))?,
-            ),
-            "numcpus" => JobChange::Cpus(value.parse().ok().filter(|cpus| *cpus > 0).ok_or_else(|| invalid("a number above 0"))?),
-            "minmemorynode" => JobChange::Memory(values::parse_memory(value).ok_or_else(|| invalid("a size such as 500M"))?),
-            _ => {
-                return Err(refusal(format!(
-                    "{setting} is not supported; TimeLimit, StartTime, NumCPUs and MinMemoryNode can be changed"
-                )));
-            }
-        });
-    }
-    if changes.is_empty() {
+/// Parses the `NAME=VALUE` words of `scontrol update`.
+///
+/// # Errors
+/// Fails if there are none, or if one is unsupported or invalid.
+pub fn parse_changes(settings: &[&str]) -> Result<Vec<JobChange>, Failure> {
+    if settings.is_empty() {
         return Err(refusal("No changes specified"));
     }
-    Ok(changes)
+    settings.iter().map(|setting| parse_change(setting)).collect()
+}
+
+fn parse_change(setting: &str) -> Result<JobChange, Failure> {
+    let (name, value) = split_setting(setting);
+    let fields = job_options::OPTIONS.iter().filter_map(|option| option.slurm_field.as_ref());
+    let is_named = |field: &&Field| field.names.iter().any(|known| known.eq_ignore_ascii_case(&name));
+    let Some(field) = fields.clone().find(is_named) else {
+        let names = fields.map(|field| field.names[0]).join(", ");
+        return Err(refusal(format!("{setting} is not supported; {names} can be changed")));
+    };
+    (field.parse)(value).ok_or_else(|| refusal(format!("{setting}: `{value}` is not {}", field.expected)))
 }
 
 fn host_names(list: Option<&str>) -> Result<Vec<String>, Failure> {

@@ -6,10 +6,10 @@ use std::path::Path;
 use std::process::Command;
 
 use clap::Parser;
-use cluster::queue::{JobChange, ProgramSpec};
+use cluster::queue::{JobChange, JobSpec, ProgramSpec};
 use itertools::Itertools;
-use job_options::slurm::getopt::{Entry, entries};
-use job_options::slurm::{Spelling, spellings};
+use job_options::slurm::getopt::{Entry, Given, OptionError, entries};
+use job_options::slurm::{Scope, Spelling, spellings};
 use job_options::{Draft, Form, JobOption, OPTIONS};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::jobs::NewJob;
@@ -74,15 +74,7 @@ fn update_has_the_options_that_can_change() {
         let can_change = flags().any(|other| other.name == option.canonical_name() && other.update.is_some());
         assert_eq!(parsed.is_ok(), can_change, "{option:?}");
         let Ok(CliArgs { verb: Verb::Update(args), .. }) = parsed else { continue };
-        let (changes, default) = (Draft::default().with(&args.changes.0).changes, Draft::default().spec);
-        let expected = [
-            (spec.time_limit_ms != default.time_limit_ms).then_some(JobChange::TimeLimit(spec.time_limit_ms)),
-            (spec.priority != default.priority).then_some(JobChange::Priority(spec.priority)),
-            spec.options.begin_unix_ms.map(JobChange::Begin),
-            (spec.cpus != default.cpus).then_some(JobChange::Cpus(spec.cpus)),
-            (spec.memory_bytes != default.memory_bytes).then_some(JobChange::Memory(spec.memory_bytes)),
-        ];
-        assert_eq!(changes, expected.into_iter().flatten().collect_vec(), "{option:?}");
+        assert_eq!(Draft::default().with(&args.changes.0).changes, changes_to(&spec), "{option:?}");
     }
     assert!(CliArgs::try_parse_from(["homing", "update", "1"]).is_err());
 }
@@ -110,6 +102,47 @@ fn each_of_slurms_spellings_does_what_its_flag_does() {
                 slurm_cases(first_entry(spelling)).into_iter().map(|(_, (job, _))| without_echoes(job));
             let is_matched = jobs.filter(|job| *job != unchanged).any(|job| of_flag.contains(&job));
             assert_eq!(is_matched, option.is_flag(), "{spelling:?}");
+        }
+    }
+}
+
+#[test]
+fn each_field_of_scontrol_update_does_what_its_option_of_sbatch_does() {
+    let mut checked = 0;
+    for option in OPTIONS.iter() {
+        let Some(field) = &option.slurm_field else { continue };
+        assert!(option.update.is_some(), "{option:?}");
+        let (value, (job, _)) = slurm_cases(first_entry(&option.spellings[0])).remove(0);
+        for name in field.names.iter().flat_map(|name| [name.to_string(), name.to_lowercase()]) {
+            let parse = |value: &str| slurm::parse_changes(&[&format!("{name}={value}")]);
+            assert_eq!(parse(value), Ok(changes_to(&job.spec)), "{name}");
+            assert!(parse("?").unwrap_err().what.ends_with(field.expected), "{name}");
+        }
+        checked += 1;
+    }
+    assert!(checked >= 4 && slurm::parse_changes(&["Priority=3"]).is_err());
+}
+
+#[test]
+fn a_step_of_srun_applies_or_refuses_each_of_slurms_spellings() {
+    // A step has its own meaning for these, and `--nodes` only refuses.
+    let is_shared =
+        |spelling: &&Spelling| !["exclusive", "gpus-per-task", "nodes"].contains(&first_entry(spelling).name);
+    for spelling in spellings().filter(is_shared) {
+        let entry = first_entry(spelling);
+        let (value, written) = (slurm_cases(entry).remove(0).0, format!("--{}", entry.name));
+        let long = if value.is_empty() { written.clone() } else { format!("{written}={value}") };
+        let unknown = Failure::from(OptionError::Unknown(written.clone()));
+        let mut expected = Draft::for_slurm();
+        expected.set_slurm(&Given { name: entry.name, written, value: Some(value.into()) }).unwrap();
+        match (spelling.scope, slurm::Step::parse(vec![long.into(), "true".into()], u32::MAX)) {
+            (Scope::Step, Ok(step)) => assert_eq!(format!("{:?}", step.job), format!("{expected:?}")),
+            // The step's job has no GPUs.
+            (Scope::Step, Err(failure))
+                if failure.code == ExitCode::Refused && expected.slurm.gpus().is_some() => {}
+            (Scope::WholeJob, Err(failure)) if failure.code == ExitCode::Usage && failure != unknown => {}
+            (Scope::BatchJob, Err(failure)) if failure == unknown => {}
+            (_, other) => panic!("{spelling:?}: {other:?}"),
         }
     }
 }
@@ -223,6 +256,19 @@ fn slurm_cases(entry: Entry) -> Vec<(&'static str, Outcome)> {
         Some((value, with_sbatch(&format!("--{}{separator}{value}", entry.name), "")?))
     });
     cases.filter(|(_, outcome)| *outcome != unchanged).collect()
+}
+
+/// Returns the changes that turn a job without options into this one.
+fn changes_to(spec: &JobSpec) -> Vec<JobChange> {
+    let default = JobSpec::default();
+    let changes = [
+        (spec.time_limit_ms != default.time_limit_ms).then_some(JobChange::TimeLimit(spec.time_limit_ms)),
+        (spec.priority != default.priority).then_some(JobChange::Priority(spec.priority)),
+        spec.options.begin_unix_ms.map(JobChange::Begin),
+        (spec.cpus != default.cpus).then_some(JobChange::Cpus(spec.cpus)),
+        (spec.memory_bytes != default.memory_bytes).then_some(JobChange::Memory(spec.memory_bytes)),
+    ];
+    changes.into_iter().flatten().collect()
 }
 
 fn first_entry(spelling: &Spelling) -> Entry {

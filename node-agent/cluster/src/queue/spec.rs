@@ -103,7 +103,8 @@ pub enum Home {
 }
 
 /// Restart policy for a task whose home or body was lost. Its external side effects may or may not have happened.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
+#[display(rename_all = "lowercase")]
 pub enum Restart {
     /// A lost task is not restarted, and ends with status 75.
     #[default]

@@ -31,18 +31,13 @@ impl From<OptionError> for Failure {
 }
 
 /// Why a list with ranges cannot be expanded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::From)]
 #[allow(missing_docs, reason = "the names document the variants")]
 pub enum ListError {
     Malformed,
     LargeArray,
+    #[from]
     Limit(LimitExceeded),
-}
-
-impl From<LimitExceeded> for ListError {
-    fn from(error: LimitExceeded) -> ListError {
-        ListError::Limit(error)
-    }
 }
 
 impl ListError {

@@ -7,7 +7,7 @@ pub mod values;
 
 use std::collections::BTreeMap;
 
-use cluster::queue::GPU_RESOURCE;
+use cluster::queue::{GPU_RESOURCE, JobChange};
 
 use crate::{Draft, OPTIONS};
 use getopt::{Given, OptionError, OptionTable};
@@ -21,13 +21,43 @@ pub struct Spelling {
     pub entries: OptionTable,
     /// The variable from which `sbatch` reads the first of them.
     pub input_variable: Option<&'static str>,
+    /// What the first of them can describe.
+    pub scope: Scope,
     pub(crate) echo_variable: Option<&'static str>,
     pub(crate) set: Setter,
+}
+
+/// What an option can describe, which decides whether `srun` has it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// Any job, or a step of one.
+    Step,
+    /// Any job, so `srun` has it only outside a job.
+    WholeJob,
+    /// Only a job of `sbatch`.
+    BatchJob,
+}
+
+/// A `NAME=VALUE` of `scontrol update`.
+#[derive(Debug)]
+pub struct Field {
+    /// Its name, followed by any synonyms. Case does not matter.
+    pub names: &'static [&'static str],
+    /// Completes the sentence "it is not" for an invalid value.
+    pub expected: &'static str,
+    /// Parses its value.
+    pub parse: fn(&str) -> Option<JobChange>,
 }
 
 /// Iterates over the spellings of all options.
 pub fn spellings() -> impl Iterator<Item = &'static Spelling> {
     OPTIONS.iter().flat_map(|option| &option.spellings)
+}
+
+/// Finds the spelling that has the option with this long name.
+#[must_use]
+pub fn find_spelling(name: &str) -> Option<&'static Spelling> {
+    spellings().find(|spelling| getopt::entries(spelling.entries).any(|entry| entry.name == name))
 }
 
 impl Draft {
@@ -41,8 +71,7 @@ impl Draft {
 
     /// Applies an option of `sbatch` or `srun`, if it describes a job. Fails if its value is invalid or unsupported.
     pub fn set_slurm(&mut self, given: &Given) -> Result<(), OptionError> {
-        let is_given = |table| getopt::entries(table).any(|entry| entry.name == given.name);
-        let Some(spelling) = spellings().find(|spelling| is_given(spelling.entries)) else { return Ok(()) };
+        let Some(spelling) = find_spelling(given.name) else { return Ok(()) };
         (spelling.set)(self, given)?;
         self.slurm.echoed.extend(spelling.echo_variable.zip(given.any_text()?));
         Ok(())
@@ -88,9 +117,11 @@ impl SlurmRequest {
         self.gpus.or(self.generic_gpus()).or(for_tasks)
     }
 
-    pub(crate) fn cpus(&self) -> u32 {
-        let for_tasks = self.task_count().unwrap_or(1).saturating_mul(self.cpus_per_task.unwrap_or(1));
-        for_tasks.max(self.cpus_per_gpu.unwrap_or(0).saturating_mul(self.gpus().unwrap_or(0)))
+    /// Returns the number of cores of the whole job, if the options give one.
+    pub(crate) fn cpus(&self) -> Option<u32> {
+        let for_tasks = self.task_count().into_iter().chain(self.cpus_per_task).reduce(u32::saturating_mul);
+        let for_gpus = self.cpus_per_gpu.zip(self.gpus()).map(|(cpus, gpus)| cpus.saturating_mul(gpus));
+        for_tasks.max(for_gpus.filter(|cpus| *cpus > 0))
     }
 
     pub(crate) fn memory_bytes(&self, cpus: u32) -> Option<u64> {

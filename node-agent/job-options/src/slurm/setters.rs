@@ -1,6 +1,8 @@
 //! Applies the options of sbatch(1) whose values need more than a line of the table.
 
-use cluster::queue::{ARRAY_TASKS_MAX, DEVICES_MAX, Restart, TaskArray, check_resource_name, limits};
+use cluster::queue::{
+    ARRAY_TASKS_MAX, DEVICES_MAX, JobChange, Restart, TaskArray, check_resource_name, limits,
+};
 use machine::clock::unix_ms;
 use machine::config;
 
@@ -69,6 +71,12 @@ pub(crate) fn time_limit(job: &mut Draft, given: &Given) -> Result<(), OptionErr
     let limit = given.parse(values::TIME_EXAMPLES, values::parse_time)?;
     job.spec.time_limit_ms = Some(values::limit_ms(limit)).filter(|ms| *ms > 0);
     Ok(())
+}
+
+pub(crate) fn change_time_limit(text: &str) -> Option<JobChange> {
+    // The standard library would take `+5` for 5, and Slurm adds it to the limit.
+    let limit = values::parse_time(text).filter(|_| !text.starts_with('+'))?;
+    Some(JobChange::TimeLimit(Some(values::limit_ms(limit)).filter(|ms| *ms > 0)))
 }
 
 pub(crate) fn begin(job: &mut Draft, given: &Given) -> Result<(), OptionError> {

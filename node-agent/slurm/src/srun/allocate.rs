@@ -9,13 +9,12 @@ use jobs::signal::STEP_LAUNCHER_NAME;
 use machine::exit::Failure;
 use protocol::api::job_client::JobClient;
 
-use super::options::{JOB_ONLY_OPTIONS, OPTIONS};
+use super::options::{arguments, is_for_whole_job};
 use crate::batch::job;
-use crate::getopt::Arguments;
 use crate::{print_message, refusal};
 
 pub(super) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -> Result<u8, Failure> {
-    let (mut words, mut options) = (Arguments::new(OPTIONS, args), Draft::for_slurm());
+    let (mut words, mut options) = (arguments(args), Draft::for_slurm());
     let (mut command, mut has_terminal, mut is_quiet) =
         (vec![OsString::from(STEP_LAUNCHER_NAME)], false, false);
     let (mut overcommits, mut reads_input) = (false, true);
@@ -29,7 +28,7 @@ pub(super) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -
             options.set_slurm(&given)?;
         }
         // The job starts in that directory.
-        if given.name != "chdir" && !JOB_ONLY_OPTIONS.contains(&given.name) {
+        if given.name != "chdir" && !is_for_whole_job(given.name) {
             let value = given.value.map(|value| format!("={value}")).unwrap_or_default();
             command.push(format!("--{}{value}", given.name).into());
         }

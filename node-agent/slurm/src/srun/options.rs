@@ -1,8 +1,11 @@
 //! The options of srun(1).
 
 use std::ffi::OsString;
+use std::sync::LazyLock;
 
+use itertools::Itertools;
 use job_options::Draft;
+use job_options::slurm::{Scope, find_spelling, spellings};
 use machine::exit::Failure;
 use rustix::fs::{FileType, fstat};
 
@@ -11,11 +14,12 @@ use crate::getopt::{Arguments, Given, OptionError, OptionTable};
 use crate::refusal;
 
 /// The program and the options of a step.
-pub(crate) struct Step {
+#[derive(Debug)]
+pub struct Step {
     pub(super) program: OsString,
     pub(super) arguments: Vec<OsString>,
     /// The options that mean the same as for a job.
-    pub(super) job: Draft,
+    pub job: Draft,
     pub(super) ranks: u32,
     pub(super) gpus_per_rank: Option<u32>,
     pub(super) has_labels: bool,
@@ -30,8 +34,11 @@ pub(crate) struct Step {
 
 impl Step {
     /// Parses the command line of a step in a job that has `cpus` cores.
-    pub(crate) fn parse(args: Vec<OsString>, cpus: u32) -> Result<Step, Failure> {
-        let (mut words, mut job) = (Arguments::new(OPTIONS, args), Draft::for_slurm());
+    ///
+    /// # Errors
+    /// Fails for an option that a step cannot have, and for a step that does not fit into its job.
+    pub fn parse(args: Vec<OsString>, cpus: u32) -> Result<Step, Failure> {
+        let (mut words, mut job) = (arguments(args), Draft::for_slurm());
         job.spec.options.appends_output = variable("SLURM_OPEN_MODE") == "a";
         let [mut has_labels, mut kills_on_failure, mut overcommits, mut has_terminal] = [false; 4];
         // A step that another one starts would wait for its own cores.
@@ -46,7 +53,7 @@ impl Step {
                 "mpi" => check_mpi(&given)?,
                 "pty" => has_terminal = true,
                 "overlap" | "oversubscribe" => overlaps = true,
-                name if JOB_ONLY_OPTIONS.contains(&name) => {
+                name if is_for_whole_job(name) => {
                     return Err(given
                         .unsupported("it applies to a whole job, and this is a step of one")
                         .into());
@@ -105,15 +112,22 @@ pub(super) fn check_mpi(given: &Given) -> Result<(), OptionError> {
     Ok(())
 }
 
-/// The options that `srun` has only outside a job.
-pub(super) const JOB_ONLY_OPTIONS: [&str; 6] =
-    ["begin", "constraint", "dependency", "exclude", "signal", "time"];
+/// Prepares to read a command line of `srun`.
+pub(super) fn arguments(words: Vec<OsString>) -> Arguments {
+    static TABLE: LazyLock<String> = LazyLock::new(|| {
+        let shared = spellings().filter(|spelling| spelling.scope != Scope::BatchJob);
+        shared.filter_map(|spelling| spelling.entries.split(' ').next()).chain([OWN_OPTIONS]).join(" ")
+    });
+    Arguments::new(&TABLE, words)
+}
 
-/// The options of srun. Those after `pty` cannot change the result of a step.
-pub(super) const OPTIONS: OptionTable = "begin:b= constraint:C= dependency:d= exclude:x= signal= time:t= chdir:D= cpus-per-task:c= error:e= export= gpus:G= gpus-per-node= gpus-per-task= gres= input:i=
-    kill-on-bad-exit:K? label:l mpi= nodes:N= ntasks:n= ntasks-per-node= open-mode= output:o= overcommit:O overlap oversubscribe:s pty
-    account:A= comment= cpu-bind= cpu_bind= cpus-per-gpu= distribution:m= exact exclusive? hint= job-name:J= mem= mem-bind=
-    mem-per-cpu= mem-per-gpu= nodelist:w= partition:p= qos:q= quiet:Q threads-per-core= unbuffered:u
-    verbose:v whole";
+/// Returns whether `srun` has this option only outside a job.
+pub(super) fn is_for_whole_job(name: &str) -> bool {
+    find_spelling(name).is_some_and(|spelling| spelling.scope == Scope::WholeJob)
+}
+
+/// The options of srun that describe no job. Those after `pty` cannot change the result of a step.
+const OWN_OPTIONS: OptionTable = "kill-on-bad-exit:K? label:l mpi= overcommit:O overlap oversubscribe:s pty
+    cpu-bind= cpu_bind= distribution:m= exact hint= mem-bind= quiet:Q threads-per-core= unbuffered:u verbose:v whole";
 
 const RANKS_MAX: u32 = 4096;
