@@ -13,7 +13,7 @@ use protocol::api::{AgentSettings, Request, Response, Setting, SettingSource};
 use serde::Serialize;
 
 use super::args::{AgentArgs, CliArgs, CommonArgs};
-use super::table::{self, Align, Column};
+use super::table::{Table, cell};
 use super::{connect, print, print_status, print_versioned, systemd, use_colour};
 use file::Entry;
 
@@ -157,14 +157,17 @@ fn print_settings(
         return print_versioned(&ConfigJson { running: is_running, file, settings: &shown.settings });
     }
     let command = agent_command();
-    let rows = shown.settings.iter().map(|setting| {
-        let value = Some(setting.values.join(",")).filter(|value| !value.is_empty());
-        let value =
-            table::cell(value.or_else(|| Some(format!("({})", described_default(&command, &setting.name)?))));
-        let place = file.as_ref().zip(setting.line).map(|(file, line)| format!("{file}:{line}"));
-        vec![setting.name.clone(), value, place.unwrap_or_else(|| setting.source.to_string())]
-    });
-    print(&table::render(COLUMNS, rows, use_colour(common.color)))?;
+    let table = Table::new(&shown.settings, use_colour(common.color))
+        .left("SETTING", |setting| &setting.name)
+        .left("VALUE", |setting| {
+            let value = Some(setting.values.join(",")).filter(|value| !value.is_empty());
+            cell(value.or_else(|| Some(format!("({})", described_default(&command, &setting.name)?))))
+        })
+        .left("FROM", |setting| {
+            let place = file.as_ref().zip(setting.line).map(|(file, line)| format!("{file}:{line}"));
+            place.unwrap_or_else(|| setting.source.to_string())
+        });
+    print(&table)?;
     if !is_running {
         print_status(common, "no agent is running; one that is started without flags gets these settings");
     }
@@ -178,8 +181,6 @@ fn described_default(command: &Command, name: &str) -> Option<String> {
 }
 
 const DEFAULT_FILE: &str = "/etc/homing/agent.toml";
-
-const COLUMNS: &[Column] = &[("SETTING", Align::Left), ("VALUE", Align::Left), ("FROM", Align::Left)];
 
 #[cfg(test)]
 mod tests;

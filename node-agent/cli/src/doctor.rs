@@ -10,7 +10,7 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use super::args::CommonArgs;
-use super::table::{self, Align, Column, Narrowing};
+use super::table::{Narrowing, Table};
 use super::{block_on, connect, print, print_status, print_versioned, read_node_file, use_colour};
 use agent::doctor::{
     Check, CheckStatus, NodeSetup, check_user_names, connectivity_checks, run_checks,
@@ -54,11 +54,16 @@ pub(super) fn run_doctor(common: &CommonArgs, json: bool) -> Result<(), Failure>
         print_versioned(&DoctorJson { checks: &checks })?;
     } else {
         let rows = checks.iter().flat_map(|check| {
-            let result = vec![title(check.name).into(), check.state.to_string(), check.detail.clone()];
-            let fix = check.fix.as_ref().map(|fix| vec![String::new(), String::new(), format!("fix: {fix}")]);
-            std::iter::once(result).chain(fix)
+            let result = (title(check.name), check.state.to_string(), check.detail.clone());
+            std::iter::once(result)
+                .chain(check.fix.as_ref().map(|fix| ("", String::new(), format!("fix: {fix}"))))
         });
-        print(&table::render(CHECK_COLUMNS, rows, use_colour(common.color)).with_narrowing(CHECK_NARROWING))?;
+        let rows = rows.collect_vec();
+        let table = Table::new(&rows, use_colour(common.color))
+            .left("CHECK", |(title, _, _)| title)
+            .left("STATE", |(_, state, _)| state)
+            .left("SEEN", |(_, _, detail)| detail);
+        print(&table.with_narrowing(CHECK_NARROWING))?;
         print_status(common, &format_summary(&checks));
     }
     let failing =
@@ -130,7 +135,5 @@ fn title(name: &str) -> &str {
 
 /// Timeout for the connectivity probe. An agent that lacks this request never replies.
 const CONNECTIVITY_TIMEOUT: Duration = Duration::from_secs(10);
-
-const CHECK_COLUMNS: &[Column] = &[("CHECK", Align::Left), ("STATE", Align::Left), ("SEEN", Align::Left)];
 
 const CHECK_NARROWING: &[Narrowing] = &[Narrowing::Wrap("SEEN", 20)];

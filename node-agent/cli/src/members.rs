@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::args::{CommonArgs, NodeVerb, TokenRole, TokenVerb};
 use super::show::request_view;
-use super::table::{self, Align, Column, format_duration, format_time_until};
+use super::table::{Table, format_duration, format_time_until};
 use super::{
     connect, print, print_report, print_status, print_versioned, request_agent, request_and_print, use_colour,
 };
@@ -58,14 +58,11 @@ pub(super) async fn run_token_verb(common: &CommonArgs, verb: TokenVerb) -> Resu
             if args.json {
                 return print_versioned(&TokensJson { tokens: &tokens });
             }
-            let rows = tokens.into_iter().map(|token| {
-                vec![
-                    token.id,
-                    format_time_until(token.expires_unix_s),
-                    token.uses_left.unwrap_or(1).to_string(),
-                ]
-            });
-            print(&table::render(TOKEN_COLUMNS, rows, use_colour(common.color)))
+            let table = Table::new(&tokens, use_colour(common.color))
+                .left("TOKEN", |token| &token.id)
+                .right("HOLDS FOR", |token| format_time_until(token.expires_unix_s))
+                .right("USES", |token| token.uses_left.unwrap_or(1));
+            print(&table)
         }
         TokenVerb::Revoke { id } => request_revocation(common, &Request::TokenRevoke { id }).await,
     }
@@ -97,6 +94,3 @@ pub(super) async fn request_revocation(common: &CommonArgs, request: &Request) -
         other => Err(unexpected_reply(&other)),
     }
 }
-
-const TOKEN_COLUMNS: &[Column] =
-    &[("TOKEN", Align::Left), ("HOLDS FOR", Align::Right), ("USES", Align::Right)];

@@ -1,7 +1,5 @@
 //! The verbs `report` and `metrics`.
 
-use std::time::Duration;
-
 use cluster::queue::{ReservedTime, Totals, hour_start};
 use itertools::Itertools;
 use machine::exit::{ExitCode, Failure};
@@ -12,7 +10,7 @@ use serde::Serialize;
 use transport::escape;
 
 use super::args::{CommonArgs, ReportArgs, ReportKey};
-use super::table::{self, Align, Column, Narrowing, format_bytes, format_duration};
+use super::table::{Narrowing, Table, cell, format_bytes, format_ms};
 use super::values::PointInTime;
 use super::{print, print_status, print_versioned, request_agent, use_colour};
 
@@ -40,23 +38,31 @@ pub(super) async fn print_usage_report(common: &CommonArgs, args: ReportArgs) ->
     }
     let mut total = Totals::default();
     rows.iter().for_each(|row| total.merge(&row.totals));
+    let mut rows: Vec<_> = rows.iter().map(UsageRowJson::new).collect();
+    let total = TotalsJson::from(&total);
     if args.json {
-        let rows: Vec<_> = rows.iter().map(UsageRowJson::new).collect();
-        return print_versioned(&ReportJson {
-            since_unix_ms: since,
-            until_unix_ms: until,
-            rows,
-            total: (&total).into(),
-        });
+        return print_versioned(&ReportJson { since_unix_ms: since, until_unix_ms: until, rows, total });
     }
     if args.csv {
         return print(&to_csv(&rows));
     }
-    let lines = rows.iter().map(|row| {
-        table_row(row.user.as_ref().map(|(_, name)| name.as_str()), row.node.as_deref(), &row.totals)
-    });
-    let lines = lines.chain((rows.len() > 1).then(|| table_row(Some("(total)"), None, &total)));
-    print(&table::render(COLUMNS, lines, use_colour(common.color)).with_narrowing(NARROWING))
+    if rows.len() > 1 {
+        rows.push(UsageRowJson { user: Some("(total)"), uid: None, node: None, totals: total });
+    }
+    let unless_zero = |amount: u64, format: fn(u64) -> String| cell((amount > 0).then(|| format(amount)));
+    let table = Table::new(&rows, use_colour(common.color))
+        .left("USER", |row| cell(row.user))
+        .left("NODE", |row| cell(row.node))
+        .right("ATTEMPTS", |row| row.totals.used.attempts)
+        .right("FAILED", |row| row.totals.used.failed)
+        .right("WAIT", |row| unless_zero(row.totals.used.wait_ms, format_ms))
+        .right("RUN", |row| unless_zero(row.totals.used.run_ms, format_ms))
+        .right("CPU", |row| unless_zero(row.totals.used.cpu_ms, format_ms))
+        .right("PEAK", |row| unless_zero(row.totals.used.peak_memory_bytes, format_bytes))
+        .right("MOVES", |row| row.totals.used.migrations)
+        .right("RESERVED", |row| unless_zero(row.totals.reserved_core_ms, format_ms))
+        .right("GPU", |row| unless_zero(row.totals.gpu_ms, format_ms));
+    print(&table.with_narrowing(NARROWING))
 }
 
 /// Explains an empty report if `name` is not a member. That is no error, because it may have been one.
@@ -126,41 +132,15 @@ impl<'a> UsageRowJson<'a> {
     }
 }
 
-fn table_row(user: Option<&str>, node: Option<&str>, totals: &Totals) -> Vec<String> {
-    let time = |ms: u64| table::cell((ms > 0).then(|| format_duration(Duration::from_millis(ms))));
-    vec![
-        table::cell(user),
-        table::cell(node),
-        totals.attempts.to_string(),
-        totals.failed.to_string(),
-        time(totals.wait_ms),
-        time(totals.run_ms),
-        time(totals.cpu_ms),
-        table::cell((totals.peak_memory_bytes > 0).then(|| format_bytes(totals.peak_memory_bytes))),
-        totals.migrations.to_string(),
-        time(totals.reserved.core_ms),
-        time(totals.reserved.gpu_ms),
-    ]
-}
-
-fn to_csv(rows: &[UsageRow]) -> String {
-    let lines = rows.iter().map(UsageRowJson::new).map(|UsageRowJson { user, uid, node, totals }| {
+fn to_csv(rows: &[UsageRowJson<'_>]) -> String {
+    let lines = rows.iter().map(|UsageRowJson { user, uid, node, totals }| {
         let Totals { attempts, failed, wait_ms, run_ms, cpu_ms, peak_memory_bytes, migrations, .. } =
             totals.used;
-        let numbers = [
-            attempts,
-            failed,
-            wait_ms,
-            run_ms,
-            cpu_ms,
-            peak_memory_bytes,
-            migrations,
-            totals.reserved_core_ms,
-            totals.gpu_ms,
-        ];
+        let used =
+            [attempts, failed, wait_ms, run_ms, cpu_ms, peak_memory_bytes, migrations].iter().join(",");
         let [user, node] = [user, node].map(|text| text.map(csv_text).unwrap_or_default());
         let uid = uid.map(|uid| uid.to_string()).unwrap_or_default();
-        format!("{user},{uid},{node},{}\n", numbers.iter().join(","))
+        format!("{user},{uid},{node},{used},{},{}\n", totals.reserved_core_ms, totals.gpu_ms)
     });
     std::iter::once(CSV_HEADER.to_owned()).chain(lines).collect()
 }
@@ -182,20 +162,6 @@ fn csv_text(text: &str) -> String {
 }
 
 const CSV_HEADER: &str = "user,uid,node,attempts,failed,wait_ms,run_ms,cpu_ms,peak_memory_bytes,migrations,reserved_core_ms,gpu_ms\n";
-
-const COLUMNS: &[Column] = &[
-    ("USER", Align::Left),
-    ("NODE", Align::Left),
-    ("ATTEMPTS", Align::Right),
-    ("FAILED", Align::Right),
-    ("WAIT", Align::Right),
-    ("RUN", Align::Right),
-    ("CPU", Align::Right),
-    ("PEAK", Align::Right),
-    ("MOVES", Align::Right),
-    ("RESERVED", Align::Right),
-    ("GPU", Align::Right),
-];
 
 const NARROWING: &[Narrowing] = &[
     Narrowing::Hide("MOVES"),
@@ -227,6 +193,6 @@ mod tests {
         }
         let totals = Totals { attempts: 2, cpu_ms: 7, ..Totals::default() };
         let row = UsageRow { user: Some((1000, "=x".into())), node: None, totals };
-        assert_eq!(to_csv(&[row]), format!("{CSV_HEADER}'=x,1000,,2,0,0,0,7,0,0,0,0\n"));
+        assert_eq!(to_csv(&[UsageRowJson::new(&row)]), format!("{CSV_HEADER}'=x,1000,,2,0,0,0,7,0,0,0,0\n"));
     }
 }

@@ -7,7 +7,7 @@ use machine::exit::Failure;
 use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::{Request, Response};
 use protocol::view::{
-    Confinement, EventKind, LoggedEvent, Node, Process, ProcessState, View, came_home_text,
+    Confinement, EventKind, LoggedEvent, MoveInProgress, Process, ProcessState, View, came_home_text,
 };
 use time::{OffsetDateTime, UtcOffset};
 use transport::escape;
@@ -16,9 +16,7 @@ use super::args::{CommonArgs, PsArgs};
 use super::process_name::ProcessName;
 use super::process_tree::in_tree_order;
 use super::remote::request_detailed_view;
-use super::table::{
-    self, Align, Column, Narrowing, format_bytes, format_count, format_duration, format_time_of_day,
-};
+use super::table::{Narrowing, Table, cell, format_bytes, format_count, format_duration, format_time_of_day};
 use super::{
     WATCH_INTERVAL, connect, fetch_view, print, print_json, print_status, print_table, run_or_repeat_verb,
     use_colour,
@@ -30,10 +28,7 @@ pub(super) fn list_processes(common: &CommonArgs, args: &PsArgs) -> Result<(), F
         if args.json {
             return print_json(&view.as_json());
         }
-        let rows =
-            in_tree_order(&view).into_iter().map(|(process, depth)| process_row(&view, process, depth));
-        let table = table::render(PROCESS_COLUMNS, rows, use_colour(common.color));
-        print_table(common, args.watch, &table.with_narrowing(PROCESS_NARROWING))?;
+        print_table(common, args.watch, &process_table(&view, use_colour(common.color)))?;
         // A narrow terminal cuts the notes.
         view.silent_guests().iter().for_each(|wait| print_status(common, &escape::line(wait)));
         Ok(())
@@ -46,13 +41,24 @@ pub(super) async fn list_nodes(common: &CommonArgs, json: bool) -> Result<(), Fa
     if json {
         return print_json(&view.as_json());
     }
-    let rows = view.nodes.iter().sorted_by_key(|node| name_order(&node.name)).map(node_row);
-    let has_gpus = view.nodes.iter().any(|node| node.gpus > 0);
-    let count = NODE_COLUMNS.len() - usize::from(!has_gpus);
-    let rows = rows.map(|row| row[..count].to_vec());
-    print(
-        &table::render(&NODE_COLUMNS[..count], rows, use_colour(common.color)).with_narrowing(NODE_NARROWING),
-    )
+    let nodes = view.nodes.iter().sorted_by_key(|node| name_order(&node.name));
+    let memory = |(used, total)| format!("{} of {}", format_bytes(used), format_bytes(total));
+    let mut table = Table::new(nodes, use_colour(common.color))
+        .left("NODE", |node| &node.name)
+        .left("STATE", |node| node.label())
+        .right("CPU", |node| cell(node.cpu_percent.map(|percent| format!("{percent:.0}%"))))
+        .right("CPUS", |node| node.cpus)
+        .left("MEMORY", |node| cell(node.mem_used_bytes.zip(node.mem_total_bytes).map(memory)))
+        .right("GUESTS", |node| node.guests)
+        .right("AWAY", |node| node.away)
+        .right("RTT", |node| cell(node.rtt_ms.map(|rtt| format!("{rtt:.1} ms"))))
+        .left("ROLE", |node| cell(node.server.map(|server| if server { "server" } else { "node" })));
+    if view.nodes.iter().any(|node| node.gpus > 0) {
+        table = table.left("GPUS", |node| {
+            cell((node.gpus > 0).then(|| format!("{} of {} in use", node.gpus_in_use, node.gpus)))
+        });
+    }
+    print(&table.with_narrowing(NODE_NARROWING))
 }
 
 /// Returns a sort key under which numbers in names compare by value, so that `n2` comes before `n10`.
@@ -74,11 +80,34 @@ pub(super) async fn request_view(client: &mut Client, all: bool) -> Result<View,
     }
 }
 
-fn process_row(view: &View, process: &Process, depth: usize) -> Vec<String> {
-    let active_move = view.moves.iter().find(|moving| moving.process == process.id());
-    let at = active_move.map_or_else(|| process.at.clone(), |moving| format!(">{}", moving.to));
-    let progress =
-        active_move.map(|moving| format!("round {}, {}", moving.round, format_bytes(moving.bytes_sent)));
+fn process_table(view: &View, is_bold: bool) -> Table<(&Process, usize)> {
+    let if_away =
+        |process: &Process, text: String| cell((process.state != ProcessState::Home).then_some(text));
+    let target = |process: &Process| active_move(view, process).map(|moving| format!(">{}", moving.to));
+    Table::new(in_tree_order(view), is_bold)
+        .right("PID", |(process, _)| ProcessName::seen_from(&view.node, &process.id()))
+        .left("COMMAND", |(process, depth)| "  ".repeat(depth.min(TREE_DEPTH_MAX)) + &process.command)
+        .left("USER", |(process, _)| &process.user)
+        .left("HOME", |(process, _)| &process.home)
+        .left("AT", |(process, _)| target(process).unwrap_or_else(|| process.at.clone()))
+        .left("STATE", |(process, _)| process.state.label())
+        .right("CPU", |(process, _)| cell(process.cpu_percent.map(|percent| format!("{percent:.0}"))))
+        .right("THR", |(process, _)| process.threads)
+        .right("RSS", |(process, _)| cell(process.rss_bytes.map(format_bytes)))
+        .right("CALLS/s", |(process, _)| if_away(process, format!("{:.0}", process.calls_per_s)))
+        .right("EFFECTS", |(process, _)| if_away(process, process.effects.to_string()))
+        .right("JOB", |(process, _)| cell(process.lineage.as_ref().and_then(|lineage| lineage.job.as_ref())))
+        .left("NOTE", |(process, _)| note_cell(view, process))
+        .with_narrowing(PROCESS_NARROWING)
+}
+
+fn active_move<'a>(view: &'a View, process: &Process) -> Option<&'a MoveInProgress> {
+    view.moves.iter().find(|moving| moving.process == process.id())
+}
+
+fn note_cell(view: &View, process: &Process) -> String {
+    let progress = active_move(view, process)
+        .map(|moving| format!("round {}, {}", moving.round, format_bytes(moving.bytes_sent)));
     let moved = format!("moved {}", format_count(process.moves, "time", "s"));
     let last_move = match process.last_pause_us.map(Duration::from_micros) {
         Some(pause) => Some(format!("{moved}, last pause {}", format_duration(pause))),
@@ -101,39 +130,7 @@ fn process_row(view: &View, process: &Process, depth: usize) -> Vec<String> {
     let silence = process.guest_silence.map(|silence| silence.describe(&process.at));
     let coverage = process.coverage.map(|coverage| coverage.describe(view.taken_at_unix_ms));
     let notes = [silence, progress.or(last_move), coverage, returned, confined, pinned, obstacle];
-    let indent = "  ".repeat(depth.min(TREE_DEPTH_MAX));
-    let away = process.state != ProcessState::Home;
-    vec![
-        ProcessName::seen_from(&view.node, &process.id()).to_string(),
-        format!("{indent}{}", process.command),
-        process.user.clone(),
-        process.home.clone(),
-        at,
-        process.state.label().into(),
-        process.cpu_percent.map_or("-".into(), |percent| format!("{percent:.0}")),
-        process.threads.to_string(),
-        process.rss_bytes.map_or("-".into(), format_bytes),
-        if away { format!("{:.0}", process.calls_per_s) } else { "-".into() },
-        if away { process.effects.to_string() } else { "-".into() },
-        table::cell(lineage.and_then(|lineage| lineage.job.as_ref())),
-        notes.iter().flatten().join("; "),
-    ]
-}
-
-fn node_row(node: &Node) -> Vec<String> {
-    let memory = node.mem_used_bytes.zip(node.mem_total_bytes);
-    vec![
-        node.name.clone(),
-        node.label().into(),
-        node.cpu_percent.map_or("-".into(), |percent| format!("{percent:.0}%")),
-        node.cpus.to_string(),
-        table::cell(memory.map(|(used, total)| format!("{} of {}", format_bytes(used), format_bytes(total)))),
-        node.guests.to_string(),
-        node.away.to_string(),
-        node.rtt_ms.map_or("-".into(), |rtt| format!("{rtt:.1} ms")),
-        node.server.map_or("-", |server| if server { "server" } else { "node" }).into(),
-        table::cell((node.gpus > 0).then(|| format!("{} of {} in use", node.gpus_in_use, node.gpus))),
-    ]
+    notes.iter().flatten().join("; ")
 }
 
 pub(super) fn event_line(event: &LoggedEvent, offset: UtcOffset) -> String {
@@ -141,35 +138,6 @@ pub(super) fn event_line(event: &LoggedEvent, offset: UtcOffset) -> String {
     let clock = time.map_or("--:--:--".into(), |time| format_time_of_day(time, offset));
     format!("{clock}  {}\n", escape::line(&event.text))
 }
-
-const PROCESS_COLUMNS: &[Column] = &[
-    ("PID", Align::Right),
-    ("COMMAND", Align::Left),
-    ("USER", Align::Left),
-    ("HOME", Align::Left),
-    ("AT", Align::Left),
-    ("STATE", Align::Left),
-    ("CPU", Align::Right),
-    ("THR", Align::Right),
-    ("RSS", Align::Right),
-    ("CALLS/s", Align::Right),
-    ("EFFECTS", Align::Right),
-    ("JOB", Align::Right),
-    ("NOTE", Align::Left),
-];
-
-const NODE_COLUMNS: &[Column] = &[
-    ("NODE", Align::Left),
-    ("STATE", Align::Left),
-    ("CPU", Align::Right),
-    ("CPUS", Align::Right),
-    ("MEMORY", Align::Left),
-    ("GUESTS", Align::Right),
-    ("AWAY", Align::Right),
-    ("RTT", Align::Right),
-    ("ROLE", Align::Left),
-    ("GPUS", Align::Left),
-];
 
 const PROCESS_NARROWING: &[Narrowing] = &[
     Narrowing::Shorten("COMMAND", 40),
@@ -197,6 +165,8 @@ const TREE_DEPTH_MAX: usize = 8;
 
 #[cfg(test)]
 mod tests {
+    use protocol::view::ProcessDetails;
+
     use super::*;
 
     #[test]
@@ -208,14 +178,28 @@ mod tests {
 
     #[test]
     fn a_process_takes_one_line_of_80_columns() {
-        let cell = |title: &str| match title {
-            "COMMAND" | "NOTE" => "text ".repeat(100),
-            "PID" => "4194303".to_owned(),
-            _ => "charlie".to_owned(),
+        let (name, long) = (|| "charlie".to_owned(), || "text ".repeat(100));
+        let process = Process {
+            pid: 4_194_303,
+            command: long(),
+            user: name(),
+            home: name(),
+            at: name(),
+            state: ProcessState::Frozen,
+            cpu_percent: Some(1e6),
+            threads: 1_000_000,
+            rss_bytes: Some(1000 << 20),
+            calls_per_s: 1e6,
+            effects: 1_000_000,
+            lineage: Some(ProcessDetails {
+                job: Some(name()),
+                obstacle: Some(long()),
+                ..ProcessDetails::default()
+            }),
+            ..Process::default()
         };
-        let row: Vec<String> = PROCESS_COLUMNS.iter().map(|(title, _)| cell(title)).collect();
-        let text =
-            table::render(PROCESS_COLUMNS, [row], false).with_narrowing(PROCESS_NARROWING).to_text(Some(80));
+        let view = View { node: name(), processes: vec![process], ..View::default() };
+        let text = process_table(&view, false).to_text(Some(80));
         assert!(text.lines().count() == 2 && text.lines().all(|line| line.chars().count() <= 80), "{text}");
         assert!(text.contains("4194303  text") && text.contains("JOB"), "{text}");
     }

@@ -12,27 +12,54 @@ mod layout;
 
 pub(super) use layout::Narrowing;
 
-/// A table that is ready to print. Its cells are already escaped, and its only escape sequences are those of the column
-/// titles.
-#[derive(Debug, Default)]
-pub(super) struct RenderedTable {
+/// A table with a row for each item. Its cells are escaped, since users choose the names of their programs, so its only
+/// escape sequences are those of the column titles.
+#[derive(Debug)]
+pub(super) struct Table<T> {
     heading: Option<String>,
     columns: Vec<Column>,
-    /// The titles, followed by the rows.
+    /// The titles, followed by the cells of each item.
     rows: Vec<Vec<String>>,
+    items: Vec<T>,
     narrowing: &'static [Narrowing],
     is_bold: bool,
 }
 
-impl RenderedTable {
+impl<T: Copy> Table<T> {
+    /// Creates a table without columns, whose titles are bold if `is_bold`.
+    pub(super) fn new(items: impl IntoIterator<Item = T>, is_bold: bool) -> Self {
+        let items = Vec::from_iter(items);
+        let rows = vec![Vec::new(); 1 + items.len()];
+        Table { heading: None, columns: Vec::new(), rows, items, narrowing: &[], is_bold }
+    }
+
+    /// Appends a left-aligned column.
+    pub(super) fn left<V: ToString>(self, title: &'static str, value: impl Fn(T) -> V) -> Self {
+        self.with_column((title, Align::Left), &|item| value(item).to_string())
+    }
+
+    /// Appends a right-aligned column.
+    pub(super) fn right<V: ToString>(self, title: &'static str, value: impl Fn(T) -> V) -> Self {
+        self.with_column((title, Align::Right), &|item| value(item).to_string())
+    }
+
+    fn with_column(mut self, column: Column, text: &dyn Fn(T) -> String) -> Self {
+        self.columns.push(column);
+        self.rows[0].push(column.0.to_owned());
+        for (row, item) in self.rows[1..].iter_mut().zip(&self.items) {
+            row.push(escape::line(&text(*item)));
+        }
+        self
+    }
+
     /// Prepends a heading line to the table.
-    pub(super) fn with_heading(self, heading: &str) -> RenderedTable {
-        RenderedTable { heading: Some(escape::line(heading)), ..self }
+    pub(super) fn with_heading(self, heading: &str) -> Self {
+        Table { heading: Some(escape::line(heading)), ..self }
     }
 
     /// Sets the steps that fit the table into a narrow terminal, starting with the one that loses least.
-    pub(super) fn with_narrowing(self, narrowing: &'static [Narrowing]) -> RenderedTable {
-        RenderedTable { narrowing, ..self }
+    pub(super) fn with_narrowing(self, narrowing: &'static [Narrowing]) -> Self {
+        Table { narrowing, ..self }
     }
 
     /// Returns the text for a terminal of this width. Without one, every cell is whole, since scripts read it.
@@ -41,42 +68,27 @@ impl RenderedTable {
             Some(width) => Layout::fitted(&self.columns, &self.rows, self.narrowing, width),
             None => Layout::whole(&self.columns, &self.rows),
         };
-        let lines = self.rows.iter().flat_map(|row| layout.format_row(row)).enumerate();
-        let lines =
-            lines.map(
-                |(number, line)| {
-                    if self.is_bold && number == 0 { format!("\x1b[1m{line}\x1b[0m") } else { line }
-                },
-            );
+        let mut lines: Vec<String> = self.rows.iter().flat_map(|row| layout.format_row(row)).collect();
+        if let Some(titles) = lines.first_mut().filter(|_| self.is_bold) {
+            *titles = format!("\x1b[1m{titles}\x1b[0m");
+        }
         self.heading.iter().cloned().chain(lines).map(|line| line + "\n").collect()
     }
 }
 
-impl Printable for RenderedTable {
+impl<T: Copy> Printable for Table<T> {
     fn escaped(&self) -> String {
         self.to_text(terminal_width())
     }
 }
 
 /// A column's title and alignment.
-pub(super) type Column = (&'static str, Align);
+type Column = (&'static str, Align);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Align {
+enum Align {
     Left,
     Right,
-}
-
-/// Renders a table, with bold titles if `is_bold`. The cells are escaped, since users choose the names of their
-/// programs.
-pub(super) fn render(
-    columns: &[Column],
-    rows: impl IntoIterator<Item = Vec<String>>,
-    is_bold: bool,
-) -> RenderedTable {
-    let mut lines: Vec<Vec<String>> = vec![columns.iter().map(|(title, _)| (*title).to_owned()).collect()];
-    lines.extend(rows.into_iter().map(|row| row.iter().map(|cell| escape::line(cell)).collect()));
-    RenderedTable { heading: None, columns: columns.to_vec(), rows: lines, narrowing: &[], is_bold }
 }
 
 /// Formats an optional value as a table cell, which is `-` for `None`.
@@ -121,6 +133,11 @@ pub(super) fn format_count(number: impl Into<u64>, noun: &str, plural_suffix: &s
     format!("{number} {noun}{}", if number == 1 { "" } else { plural_suffix })
 }
 
+/// Formats a number of milliseconds as a duration.
+pub(super) fn format_ms(ms: u64) -> String {
+    format_duration(Duration::from_millis(ms))
+}
+
 /// Formats a duration, such as `12 ms`, `1.9 s`, `2 m 03 s`, `1 h 05 m` or `3 d 04 h`.
 pub(super) fn format_duration(time: Duration) -> String {
     let seconds = time.as_secs();
@@ -140,20 +157,19 @@ mod tests {
 
     #[test]
     fn columns_are_as_wide_as_their_content() {
-        let columns = [("PID", Align::Right), ("COMMAND", Align::Left)];
-        let rows = [vec!["7".into(), "ls".into()], vec!["12345".into(), "evil\x1b[2J".into()]];
-        assert_eq!(
-            render(&columns, rows.clone(), false).to_text(None),
-            "  PID  COMMAND\n    7  ls\n12345  evil?[2J\n"
-        );
-        assert!(render(&columns, rows, true).to_text(None).starts_with("\x1b[1m  PID"));
+        let table = |is_bold| {
+            Table::new([(7, "ls"), (12345, "evil\x1b[2J")], is_bold)
+                .right("PID", |(pid, _)| pid)
+                .left("COMMAND", |(_, command)| command)
+        };
+        assert_eq!(table(false).to_text(None), "  PID  COMMAND\n    7  ls\n12345  evil?[2J\n");
+        assert!(table(true).to_text(None).starts_with("\x1b[1m  PID"));
     }
 
     #[test]
     fn only_a_terminal_shortens_cells() {
-        let columns = [("COMMAND", Align::Left), ("PID", Align::Right)];
-        let rows = [vec!["./日本語 -x".into(), "7".into()]];
-        let table = render(&columns, rows, false).with_narrowing(&[Narrowing::Shorten("COMMAND", 1)]);
+        let table = Table::new(["./日本語 -x"], false).left("COMMAND", |command| command).right("PID", |_| 7);
+        let table = table.with_narrowing(&[Narrowing::Shorten("COMMAND", 1)]);
         assert_eq!(table.to_text(None), "COMMAND      PID\n./日本語 -x    7\n");
         assert_eq!(table.to_text(Some(13)), "COMMAND   PID\n./日本…     7\n");
     }

@@ -23,7 +23,7 @@ use crate::args::CommonArgs;
 use crate::new_file::open_regular;
 use crate::output::{print, print_versioned, use_colour};
 use crate::progress::ProgressBar;
-use crate::table::{self, Align, Column, cell, format_bytes, format_date_and_time};
+use crate::table::{Table, cell, format_bytes, format_date_and_time};
 
 /// Printed by `homing checkpoint`.
 #[derive(Serialize)]
@@ -102,16 +102,18 @@ pub(super) fn show_checkpoint(common: &CommonArgs, path: &Path, is_json: bool) -
     ];
     print(&(lines.iter().map(|line| escape::line(line)).join("\n") + "\n\n"))?;
     let is_bold = use_colour(common.color);
-    let processes = json.processes.iter().map(|process| {
-        let SavedProcessJson { pid, parent, name, threads, bytes } = *process;
-        vec![pid.to_string(), cell(parent), threads.to_string(), format_bytes(bytes), name.to_owned()]
-    });
-    print(&table::render(&PROCESS_COLUMNS, processes, is_bold))?;
-    let files = json.files.into_iter().map(|NeededFileJson { path, is_output, state }| {
-        vec![state.into(), if is_output { "output" } else { "input" }.into(), path]
-    });
-    print(&"\n".to_owned())?;
-    print(&table::render(&FILE_COLUMNS, files, is_bold))
+    let processes = Table::new(&json.processes, is_bold)
+        .right("PID", |process| process.pid)
+        .right("PARENT", |process| cell(process.parent))
+        .right("THREADS", |process| process.threads)
+        .right("MEMORY", |process| format_bytes(process.bytes))
+        .left("COMMAND", |process| process.name);
+    print(&processes)?;
+    let files = Table::new(&json.files, is_bold)
+        .left("STATE", |file| file.state)
+        .left("USE", |file| if file.is_output { "output" } else { "input" })
+        .left("FILE", |file| &file.path);
+    print(&files.with_heading(""))
 }
 
 /// Prints the JSON of a checkpoint that has just been written.
@@ -192,13 +194,3 @@ fn describe_file(tree: &Description, file: &SavedFile) -> NeededFileJson {
     };
     NeededFileJson { path: file.path.to_string(), is_output: file.is_output(), state }
 }
-
-const PROCESS_COLUMNS: [Column; 5] = [
-    ("PID", Align::Right),
-    ("PARENT", Align::Right),
-    ("THREADS", Align::Right),
-    ("MEMORY", Align::Right),
-    ("COMMAND", Align::Left),
-];
-
-const FILE_COLUMNS: [Column; 3] = [("STATE", Align::Left), ("USE", Align::Left), ("FILE", Align::Left)];

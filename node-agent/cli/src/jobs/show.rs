@@ -1,7 +1,5 @@
 //! `homing show`: prints all that a job has requested and holds.
 
-use std::time::Duration;
-
 use itertools::Itertools;
 use job_options::slurm::clock;
 use job_options::{OPTIONS, ShownJob, Units};
@@ -15,7 +13,7 @@ use transport::escape;
 use super::unexpected_reply;
 use crate::args::CommonArgs;
 use crate::print_report;
-use crate::table::{format_bytes, format_duration};
+use crate::table::{format_bytes, format_ms};
 
 /// Printed by `homing show`.
 #[derive(Serialize)]
@@ -51,7 +49,7 @@ pub(crate) async fn show_job(common: &CommonArgs, job: &str, is_json: bool) -> R
 fn lines(row: &JobRow, details: &TaskDetails) -> Vec<Line> {
     let time = |unix_ms: Option<u64>| unix_ms.map(clock::format);
     let held = details.devices.iter().map(|(name, ids)| format!("{name} {}", ids.join(","))).join("; ");
-    let units = Units { bytes: format_bytes, ms: |ms| format_duration(Duration::from_millis(ms)) };
+    let units = Units { bytes: format_bytes, ms: format_ms };
     let job = ShownJob { row, details, request: details.request.as_deref(), units };
     let mut lines = vec![
         ("job", Some(row.id.clone())),

@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use super::{port_failure, ports_root};
 use crate::args::CommonArgs;
-use crate::table::{self, Align, Column, Narrowing, cell};
+use crate::table::{Narrowing, Table, cell};
 use crate::{fetch_view, print, print_versioned, use_colour};
 
 /// Printed by `homing port ls`.
@@ -87,13 +87,15 @@ pub(super) async fn list_ports(common: &CommonArgs, is_json: bool) -> Result<(),
     if is_json {
         return print_versioned(&PortsJson { ports: entries });
     }
-    let row = |PortEntry { name, kind, owner, mode, server, connections, messages_per_s, .. }| {
-        let (at, server) =
-            server.map(|server| (server.at, format!("{} {}", server.pid, server.command))).unzip();
-        let kind = kind.unwrap_or("dead").to_owned();
-        vec![name, kind, owner, mode, cell(at), cell(connections), cell(messages_per_s), cell(server)]
-    };
-    let table = table::render(PORT_COLUMNS, entries.into_iter().map(row), use_colour(common.color));
+    let table = Table::new(&entries, use_colour(common.color))
+        .left("PORT", |port| &port.name)
+        .left("KIND", |port| port.kind.unwrap_or("dead"))
+        .left("OWNER", |port| &port.owner)
+        .right("MODE", |port| &port.mode)
+        .left("AT", |port| cell(port.server.as_ref().map(|server| &server.at)))
+        .right("CLIENTS", |port| cell(port.connections))
+        .right("RELAYED/s", |port| cell(port.messages_per_s))
+        .left("SERVER", |port| cell(port.server.as_ref().map(|one| format!("{} {}", one.pid, one.command))));
     print(&table.with_narrowing(PORT_NARROWING))
 }
 
@@ -112,8 +114,12 @@ pub(super) async fn run_who(common: &CommonArgs, port: Option<&str>, is_json: bo
     if is_json {
         return print_versioned(&ClientsJson { clients });
     }
-    let row = |PeerEntry { home, pid, user, at, command }| vec![home, pid.to_string(), user, at, command];
-    let table = table::render(CLIENT_COLUMNS, clients.into_iter().map(row), use_colour(common.color));
+    let table = Table::new(&clients, use_colour(common.color))
+        .left("HOME", |client| &client.home)
+        .right("PID", |client| client.pid)
+        .left("USER", |client| &client.user)
+        .left("AT", |client| &client.at)
+        .left("COMMAND", |client| &client.command);
     print(&table.with_narrowing(&[Narrowing::Shorten("COMMAND", 12)]))
 }
 
@@ -153,17 +159,6 @@ fn describe_peer(PeerProcess { node, pid, program, user }: PeerProcess, processe
 const LISTING_DELAY_MAX: Duration = Duration::from_secs(3);
 const LISTING_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-const PORT_COLUMNS: &[Column] = &[
-    ("PORT", Align::Left),
-    ("KIND", Align::Left),
-    ("OWNER", Align::Left),
-    ("MODE", Align::Right),
-    ("AT", Align::Left),
-    ("CLIENTS", Align::Right),
-    ("RELAYED/s", Align::Right),
-    ("SERVER", Align::Left),
-];
-
 /// The server's cell starts with its PID, for which the width is enough.
 const PORT_NARROWING: &[Narrowing] = &[
     Narrowing::Shorten("SERVER", 16),
@@ -171,12 +166,4 @@ const PORT_NARROWING: &[Narrowing] = &[
     Narrowing::Hide("MODE"),
     Narrowing::Hide("CLIENTS"),
     Narrowing::Hide("SERVER"),
-];
-
-const CLIENT_COLUMNS: &[Column] = &[
-    ("HOME", Align::Left),
-    ("PID", Align::Right),
-    ("USER", Align::Left),
-    ("AT", Align::Left),
-    ("COMMAND", Align::Left),
 ];

@@ -12,8 +12,7 @@ use serde::Serialize;
 
 use crate::args::CommonArgs;
 use crate::jobs::{send_job_request, unexpected_reply};
-use crate::table::Align::{Left, Right};
-use crate::table::{self, Column, format_bytes};
+use crate::table::{Table, format_bytes};
 use crate::{connect, print, print_versioned, use_colour};
 
 pub(super) async fn show_queue(common: &CommonArgs, is_json: bool) -> Result<(), Failure> {
@@ -25,14 +24,25 @@ pub(super) async fn show_queue(common: &CommonArgs, is_json: bool) -> Result<(),
     let is_bold = use_colour(common.color);
     print(&(settings_text(&report) + &rules_text(&report.settings.rules)))?;
     if !report.users.is_empty() {
-        let rows = report.users.iter().map(|(uid, user)| user_cells(&report, *uid, user));
-        print(&table::render(&USER_COLUMNS, rows, is_bold).with_heading(""))?;
+        let hours = |ms: u64| format!("{}.{:02}", ms / 3_600_000, ms / 36_000 % 100);
+        let table = Table::new(&report.users, is_bold)
+            .left("USER", |(uid, _)| look_up_user_name(*uid))
+            .right("RUNNING", |(_, user)| user.running)
+            .right("WAITING", |(_, user)| user.waiting)
+            .right("CPUS", |(_, user)| user.share.load.cpus)
+            .right("GPUS", |(_, user)| user.share.load.gpus)
+            .right("MEM", |(_, user)| format_bytes(user.share.load.memory_bytes))
+            .right("CORE-HOURS", |(_, user)| hours(user.share.usage_core_ms))
+            .left("CAPS", |(uid, _)| caps_text(user_caps(&report, *uid)));
+        print(&table.with_heading(""))?;
     }
     if !report.devices.is_empty() {
-        let cells = |row: &DeviceRow| {
-            vec![row.node.clone(), row.resource.clone(), row.total.to_string(), row.in_use.to_string()]
-        };
-        print(&table::render(&DEVICE_COLUMNS, report.devices.iter().map(cells), is_bold).with_heading(""))?;
+        let table = Table::new(&report.devices, is_bold)
+            .left("NODE", |row| &row.node)
+            .left("RESOURCE", |row| &row.resource)
+            .right("TOTAL", |row| row.total)
+            .right("IN USE", |row| row.in_use);
+        print(&table.with_heading(""))?;
     }
     Ok(())
 }
@@ -65,20 +75,6 @@ fn rules_text(rules: &SubmissionRules) -> String {
         .iter()
         .map(|(label, nodes)| format!("label         {label}: {}\n", nodes.iter().join(",")));
     default.into_iter().chain(longest).chain(labels).collect()
-}
-
-fn user_cells(report: &QueueReport, uid: u32, user: &UserRow) -> Vec<String> {
-    let (load, core_ms) = (user.share.load, user.share.usage_core_ms);
-    vec![
-        look_up_user_name(uid),
-        user.running.to_string(),
-        user.waiting.to_string(),
-        load.cpus.to_string(),
-        load.gpus.to_string(),
-        format_bytes(load.memory_bytes),
-        format!("{}.{:02}", core_ms / 3_600_000, core_ms / 36_000 % 100),
-        caps_text(user_caps(report, uid)),
-    ]
 }
 
 /// Printed by `homing queue show`.
@@ -185,16 +181,3 @@ fn order_name(order: QueueOrder) -> &'static str {
         QueueOrder::Priority => "priority",
     }
 }
-
-const USER_COLUMNS: [Column; 8] = [
-    ("USER", Left),
-    ("RUNNING", Right),
-    ("WAITING", Right),
-    ("CPUS", Right),
-    ("GPUS", Right),
-    ("MEM", Right),
-    ("CORE-HOURS", Right),
-    ("CAPS", Left),
-];
-
-const DEVICE_COLUMNS: [Column; 4] = [("NODE", Left), ("RESOURCE", Left), ("TOTAL", Right), ("IN USE", Right)];
