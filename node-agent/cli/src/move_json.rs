@@ -33,17 +33,12 @@ pub(super) fn print_move(pid: u32, response: &Response) -> Result<(), Failure> {
 }
 
 fn describe_move(pid: u32, response: &Response) -> Result<MoveJson<'_>, Failure> {
-    let (result, from, to) = match response {
-        Response::Moved { from, report } => ("moved", from, &report.at),
-        Response::AlreadyThere { at } => ("already-there", at, at),
-        Response::Plan(plan) => ("planned", &plan.from, &plan.to),
-        Response::Started { from, to } => ("started", from, to),
+    let (result, from, to, report, plan) = match response {
+        Response::Moved { from, report } => ("moved", from, &report.at, Some(report), None),
+        Response::AlreadyThere { at } => ("already-there", at, at, None, None),
+        Response::Plan(plan) => ("planned", &plan.from, &plan.to, None, Some(plan)),
+        Response::Started { from, to } => ("started", from, to, None, None),
         other => return Err(unexpected_reply(other)),
-    };
-    let (report, plan) = match response {
-        Response::Moved { report, .. } => (Some(report), None),
-        Response::Plan(plan) => (None, Some(plan)),
-        _ => (None, None),
     };
     Ok(MoveJson { pid, result, from, to, report, plan })
 }

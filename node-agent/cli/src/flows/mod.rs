@@ -8,8 +8,7 @@ use ports::control::{self, PortRow};
 use protocol::api::client::unexpected_reply;
 use protocol::api::{Connection, Request, Response};
 use protocol::rates::ClusterRates;
-use protocol::view::{Conversation, FlowSnapshot, NodeTraffic, PortStatus, Process};
-use serde::Serialize;
+use protocol::view::{FlowSnapshot, Process};
 
 use super::args::CommonArgs;
 use super::{connect, fetch_view, print_versioned, use_colour};
@@ -21,17 +20,6 @@ mod rates;
 mod render;
 mod totals;
 
-/// Printed by `homing flows`.
-#[derive(Serialize)]
-struct FlowsJson {
-    /// The conversations, highest rate first.
-    flows: Vec<Conversation>,
-    /// The ports, by home and name.
-    ports: Vec<PortStatus>,
-    /// The traffic of each ordered pair of nodes that has any.
-    traffic: Vec<NodeTraffic>,
-}
-
 pub(super) async fn list_flows(common: &CommonArgs, is_json: bool) -> Result<(), Failure> {
     let mut meter = FlowMeter::default();
     // The first sample is only the baseline of the counters.
@@ -39,8 +27,7 @@ pub(super) async fn list_flows(common: &CommonArgs, is_json: bool) -> Result<(),
     tokio::time::sleep(FLOW_SAMPLE_INTERVAL).await;
     let snapshot = meter.sample(common, fetch_view(common).await?.processes).await?;
     if is_json {
-        let FlowSnapshot { conversations, ports, traffic } = snapshot;
-        return print_versioned(&FlowsJson { flows: conversations, ports, traffic });
+        return print_versioned(&snapshot);
     }
     render::print_tables(&snapshot, use_colour(common.color))
 }

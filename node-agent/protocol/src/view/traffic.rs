@@ -4,10 +4,11 @@ use serde::Serialize;
 
 use super::{Conversation, ConversationEnd};
 
-/// One sample of the cluster's communication, for `homing flows` and the dashboard.
+/// Printed by `homing flows`: one sample of the cluster's communication. The dashboard shows it too.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct FlowSnapshot {
     /// The conversations, highest rate first.
+    #[serde(rename = "flows")]
     pub conversations: Vec<Conversation>,
     /// The ports, by home and name.
     pub ports: Vec<PortStatus>,

@@ -55,36 +55,11 @@ impl KillArgs {
 }
 
 fn parse_signal(text: &str) -> Result<i32, ValueError> {
-    let name = text.to_ascii_uppercase();
-    let name = name.strip_prefix("SIG").unwrap_or(&name);
-    let named = SIGNALS.iter().find(|(known, _)| *known == name).map(|(_, number)| *number);
-    let known = |number: &i32| SIGNALS.iter().any(|(_, known)| known == number);
-    let number = named.or_else(|| text.parse().ok().filter(known));
+    use libc::{SIGCHLD, SIGHUP, SIGTERM, SIGTSTP, SIGWINCH};
+    let is_supported = |signal: &i32| matches!(*signal, SIGHUP..=SIGTERM | SIGCHLD..=SIGTSTP | SIGWINCH);
+    let number = job_options::slurm::values::parse_signal(text).filter(is_supported);
     number.ok_or_else(|| job_options::values::ValueError::Signal(text.to_owned()).into())
 }
-
-const SIGNALS: [(&str, i32); 20] = [
-    ("HUP", libc::SIGHUP),
-    ("INT", libc::SIGINT),
-    ("QUIT", libc::SIGQUIT),
-    ("ILL", libc::SIGILL),
-    ("TRAP", libc::SIGTRAP),
-    ("ABRT", libc::SIGABRT),
-    ("BUS", libc::SIGBUS),
-    ("FPE", libc::SIGFPE),
-    ("KILL", libc::SIGKILL),
-    ("USR1", libc::SIGUSR1),
-    ("SEGV", libc::SIGSEGV),
-    ("USR2", libc::SIGUSR2),
-    ("PIPE", libc::SIGPIPE),
-    ("ALRM", libc::SIGALRM),
-    ("TERM", libc::SIGTERM),
-    ("CHLD", libc::SIGCHLD),
-    ("CONT", libc::SIGCONT),
-    ("STOP", libc::SIGSTOP),
-    ("TSTP", libc::SIGTSTP),
-    ("WINCH", libc::SIGWINCH),
-];
 
 #[cfg(test)]
 mod tests {
@@ -136,7 +111,7 @@ mod tests {
         {
             assert_eq!(parse_signal(text), Ok(number));
         }
-        for bad in ["", "0", "-9", "99", "SIGSIGTERM"] {
+        for bad in ["", "0", "-9", "99", "SIGSIGTERM", "16", "TTIN", "IO"] {
             assert!(parse_signal(bad).is_err(), "{bad}");
         }
     }
