@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use machine::exit::Failure;
-use protocol::api::client::unexpected_reply;
-use protocol::api::{CaReport, Request, Response, RotationReport};
+use protocol::api::{CaReport, Request, RotationReport};
 use serde::Serialize;
 
 use super::args::CommonArgs;
@@ -45,10 +44,7 @@ pub(super) async fn rotate_ca(common: &CommonArgs, no_wait: bool, json: bool) ->
 }
 
 async fn fetch_ca_report(common: &CommonArgs) -> Result<CaReport, Failure> {
-    match request_agent(common, &Request::CaStatus).await? {
-        Response::CaStatus(report) => Ok(report),
-        other => Err(unexpected_reply(&other)),
-    }
+    request_agent(common, &Request::CaStatus).await?.content()
 }
 
 fn format_ca_report(report: &CaReport) -> String {

@@ -8,8 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, CommandFactory, FromArgMatches};
 use machine::exit::{ExitCode, Failure};
-use protocol::api::client::unexpected_reply;
-use protocol::api::{AgentSettings, Request, Response, Setting, SettingSource};
+use protocol::api::{AgentSettings, Request, Setting, SettingSource};
 use serde::Serialize;
 
 use super::args::{AgentArgs, CliArgs, CommonArgs};
@@ -18,7 +17,6 @@ use super::{connect, print, print_status, print_versioned, systemd, use_colour};
 use file::Entry;
 
 mod file;
-mod permissions;
 mod sample;
 
 pub(super) use sample::print_sample;
@@ -99,11 +97,8 @@ fn describe(name: &str, flag: &Arg, matches: &ArgMatches, entries: &[Entry]) -> 
 
 /// Prints the settings of the running agent, or else those that an agent without flags would get.
 pub(super) async fn show_config(common: &CommonArgs, json: bool) -> Result<(), Failure> {
-    let running = match connect(common).await {
-        Ok(mut client) => match client.request(&Request::Settings, |_, _| {}).await? {
-            Response::Settings(settings) => Some(settings),
-            other => return Err(unexpected_reply(&other)),
-        },
+    let running: Option<AgentSettings> = match connect(common).await {
+        Ok(mut client) => Some(client.request(&Request::Settings, |_, _| {}).await?.content()?),
         Err(Failure { code: ExitCode::NoAgent, .. }) => None,
         Err(failure) => return Err(failure),
     };

@@ -26,7 +26,7 @@ pub(super) async fn drain_node(
     no_wait: bool,
     json: bool,
 ) -> Result<(), Failure> {
-    start_drain(common, name).await?;
+    print_status(common, &request_drain(common, name, true).await?);
     if no_wait {
         return if json { print_versioned(&drain_json(&fetch_view(common).await?, name)) } else { Ok(()) };
     }
@@ -49,15 +49,10 @@ pub(super) async fn drain_for_reboot(
     if suspends {
         request_ack(common, &Request::DrainAndSuspend { node: name.to_owned() }).await?;
     }
-    start_drain(common, name).await?;
+    print_status(common, &request_drain(common, name, true).await?);
     let (view, loses_quorum) = super::reboot::wait_until_rebootable(common, name).await?;
     let report = DrainJson { loses_quorum: Some(loses_quorum), ..drain_json(&view, name) };
     if json { print_versioned(&report) } else { Ok(()) }
-}
-
-async fn start_drain(common: &CommonArgs, name: &str) -> Result<(), Failure> {
-    print_status(common, &request_drain(common, name, true).await?);
-    Ok(())
 }
 
 /// Drains or undrains a node, and returns the message for the user.
@@ -129,11 +124,6 @@ pub(super) async fn undrain_node(common: &CommonArgs, node: &str) -> Result<(), 
 pub(super) async fn evict_guests(common: &CommonArgs) -> Result<(), Failure> {
     let message = "evicting the guest processes; they get almost no CPU time until they have left";
     request_and_print(common, &Request::Reclaim, message).await
-}
-
-pub(super) async fn set_guests_blocked(common: &CommonArgs, blocks: bool) -> Result<(), Failure> {
-    print_status(common, &request_block(common, blocks).await?);
-    Ok(())
 }
 
 /// Blocks or unblocks this node, and returns the message for the user.

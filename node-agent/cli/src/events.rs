@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use machine::exit::Failure;
-use protocol::api::client::unexpected_reply;
-use protocol::api::{Request, Response};
+use protocol::api::Request;
 use protocol::view::LoggedEvent;
 use serde::Serialize;
 use serde_json::Value;
@@ -20,8 +19,8 @@ pub(super) fn print_events(common: &CommonArgs, follow: bool, json: bool) -> Res
     // Fall back to UTC if the local offset cannot be determined.
     let offset = UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC);
     run_or_repeat_verb(common, follow.then_some(EVENT_POLL_INTERVAL), async || {
-        let response = request_agent(common, &Request::Events { after }).await?;
-        let Response::Events { events, next } = response else { return Err(unexpected_reply(&response)) };
+        let (events, next): (Vec<LoggedEvent>, u64) =
+            request_agent(common, &Request::Events { after }).await?.content()?;
         after = next;
         for event in &events {
             if json { print_json(&EventJson::new(event))? } else { print(&dated_line(event, offset))? }

@@ -135,8 +135,8 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Ps(args) => show::list_processes(common, &args),
         Verb::Nodes(args) => run_verb(common, show::list_nodes(common, args.json)),
         Verb::Move(args) => run_verb(common, movement::migrate(common, &args)),
-        Verb::Pin(args) => run_verb(common, movement::set_pinned(common, &args.process, true)),
-        Verb::Unpin(args) => run_verb(common, movement::set_pinned(common, &args.process, false)),
+        Verb::Pin(args) => run_and_report(common, movement::change_pin(common, &args.process, true)),
+        Verb::Unpin(args) => run_and_report(common, movement::change_pin(common, &args.process, false)),
         Verb::Drain { node, wait: true, suspend, json, .. } => {
             run_verb(common, drain::drain_for_reboot(common, &node, suspend, json))
         }
@@ -145,8 +145,8 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         }
         Verb::Undrain { node } => run_verb(common, drain::undrain_node(common, &node)),
         Verb::Reclaim => run_verb(common, drain::evict_guests(common)),
-        Verb::Block => run_verb(common, drain::set_guests_blocked(common, true)),
-        Verb::Unblock => run_verb(common, drain::set_guests_blocked(common, false)),
+        Verb::Block => run_and_report(common, drain::request_block(common, true)),
+        Verb::Unblock => run_and_report(common, drain::request_block(common, false)),
         Verb::Bring { home, json } => run_verb(common, drain::bring_all_home(common, home.as_deref(), json)),
         Verb::Best { mem, json } => run_verb(common, drain::print_best_node(common, mem, json)),
         Verb::Why(args) => run_verb(common, movement::explain_placement(common, &args)),
@@ -330,6 +330,14 @@ fn run_verb<T>(common: &CommonArgs, verb: impl Future<Output = Result<T, Failure
             Err(failure.with_advice("check its progress with: homing ps, homing jobs, homing events"))
         })
     })?
+}
+
+/// Like [`run_verb`], for a verb that returns its message for the user.
+fn run_and_report(
+    common: &CommonArgs,
+    verb: impl Future<Output = Result<String, Failure>>,
+) -> Result<(), Failure> {
+    run_verb(common, verb).map(|message| print_status(common, &message))
 }
 
 /// Runs a verb that prints something: once, or with an `interval` repeatedly until `--timeout` expires.

@@ -53,8 +53,7 @@ pub(super) async fn run_token_verb(common: &CommonArgs, verb: TokenVerb) -> Resu
             print_join_command(&addr, &token, json)
         }
         TokenVerb::List(args) => {
-            let response = request_agent(common, &Request::TokenList).await?;
-            let Response::Tokens(tokens) = response else { return Err(unexpected_reply(&response)) };
+            let tokens: Vec<TokenInfo> = request_agent(common, &Request::TokenList).await?.content()?;
             if args.json {
                 return print_versioned(&TokensJson { tokens: &tokens });
             }

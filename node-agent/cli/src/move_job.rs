@@ -11,21 +11,13 @@ use protocol::view::{Process, ProcessState, View};
 use tokio::time::sleep;
 
 use super::args::{CommonArgs, MoveArgs};
-use super::movement::migrate_one;
 use super::output::warn;
 use super::process_name::ProcessName;
 use super::remote::connect_to_home;
 use super::{connect, jobs, show, values};
 
-/// Migrates as many of the job's processes as possible, and returns the first failure.
-pub(super) async fn migrate_job(common: &CommonArgs, args: &MoveArgs) -> Result<(), Failure> {
-    let migrate = async |common: &CommonArgs, client: &mut Client, process: &ProcessName| {
-        migrate_one(common, client, process, args).await
-    };
-    migrate_job_with(common, args, migrate).await
-}
-
-/// Like [`migrate_job`], but calls `migrate` for each process, with a client that sends its requests to the home.
+/// Calls `migrate` for as many of the job's processes as possible, with a client that sends its requests to the home.
+/// Returns the first failure.
 pub(super) async fn migrate_job_with(
     common: &CommonArgs,
     args: &MoveArgs,

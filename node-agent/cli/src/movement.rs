@@ -17,7 +17,10 @@ use super::{connect, move_job, print, print_status, print_versioned, progress, w
 
 pub(super) async fn migrate(common: &CommonArgs, args: &MoveArgs) -> Result<(), Failure> {
     if args.job {
-        return move_job::migrate_job(common, args).await;
+        let migrate = async |common: &CommonArgs, client: &mut Client, process: &ProcessName| {
+            migrate_one(common, client, process, args).await
+        };
+        return move_job::migrate_job_with(common, args, migrate).await;
     }
     let process = args.what.parse::<ProcessName>().map_err(|error| {
         let failure = Failure::new(ExitCode::Usage, format!("cannot move {}", args.what), error);
@@ -27,7 +30,7 @@ pub(super) async fn migrate(common: &CommonArgs, args: &MoveArgs) -> Result<(), 
 }
 
 /// Migrates one process. `client` must send its requests to the process's home.
-pub(super) async fn migrate_one(
+async fn migrate_one(
     common: &CommonArgs,
     client: &mut Client,
     process: &ProcessName,
@@ -67,15 +70,6 @@ pub(super) fn describe_move(process: &ProcessName, response: &Response) -> Resul
     }
 }
 
-pub(super) async fn set_pinned(
-    common: &CommonArgs,
-    process: &ProcessName,
-    pinned: bool,
-) -> Result<(), Failure> {
-    print_status(common, &change_pin(common, process, pinned).await?);
-    Ok(())
-}
-
 /// Pins or unpins a process, and returns the message for the user.
 pub(super) async fn change_pin(
     common: &CommonArgs,
@@ -83,9 +77,7 @@ pub(super) async fn change_pin(
     pinned: bool,
 ) -> Result<String, Failure> {
     let response = request_home(common, process, &Request::Pin { pid: process.pid, pinned }).await?;
-    let Response::Pinned { at, has_others_in_run } = response else {
-        return Err(unexpected_reply(&response));
-    };
+    let (at, has_others_in_run): (String, bool) = response.content()?;
     Ok(format_pin(process, &at, pinned, has_others_in_run))
 }
 
@@ -122,10 +114,10 @@ pub(super) async fn fetch_why_report(
     process: &ProcessName,
     node: Option<String>,
 ) -> Result<WhyReport, Failure> {
-    match request_home(common, process, &Request::Why { pid: process.pid, node }).await? {
-        Response::Why(report) => Ok(*report),
-        other => Err(unexpected_reply(&other)),
-    }
+    request_home(common, process, &Request::Why { pid: process.pid, node })
+        .await?
+        .content()
+        .map(|report: Box<_>| *report)
 }
 
 /// Formats the result of `homing why` for people to read. `unbalanced_node` is the process's home or guest, if load

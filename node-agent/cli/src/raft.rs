@@ -2,8 +2,7 @@
 
 use itertools::Itertools;
 use machine::exit::Failure;
-use protocol::api::client::unexpected_reply;
-use protocol::api::{RaftReport, Request, Response};
+use protocol::api::{RaftReport, Request};
 use serde::Serialize;
 
 use super::args::CommonArgs;
@@ -18,11 +17,11 @@ struct RaftJson<'a> {
 }
 
 pub(super) async fn show_raft_status(common: &CommonArgs, json: bool) -> Result<(), Failure> {
-    match request_agent(common, &Request::RaftStatus).await? {
-        Response::RaftStatus(report) if json => print_versioned(&RaftJson { raft: &report }),
-        Response::RaftStatus(report) => print(&raft_table(&report, use_colour(common.color))),
-        other => Err(unexpected_reply(&other)),
+    let report: Box<RaftReport> = request_agent(common, &Request::RaftStatus).await?.content()?;
+    if json {
+        return print_versioned(&RaftJson { raft: &report });
     }
+    print(&raft_table(&report, use_colour(common.color)))
 }
 
 fn raft_table(report: &RaftReport, colourful: bool) -> Table<&u64> {

@@ -4,8 +4,7 @@ use std::time::{Duration, Instant};
 
 use itertools::Itertools;
 use machine::exit::{ExitCode, Failure};
-use protocol::api::client::unexpected_reply;
-use protocol::api::{NodeWork, RaftReport, Request, Response};
+use protocol::api::{NodeWork, RaftReport, Request};
 use protocol::view::{ClosedReason, NodeState, View};
 
 use super::args::CommonArgs;
@@ -17,8 +16,7 @@ use super::{fetch_view, print_status, request_agent};
 /// would lose its quorum without the node.
 pub(super) async fn wait_until_rebootable(common: &CommonArgs, node: &str) -> Result<(View, bool), Failure> {
     let view = wait_until_idle(common, node).await?;
-    let response = request_agent(common, &Request::RaftStatus).await?;
-    let Response::RaftStatus(raft) = response else { return Err(unexpected_reply(&response)) };
+    let raft: Box<RaftReport> = request_agent(common, &Request::RaftStatus).await?.content()?;
     let loses_quorum = is_needed_for_quorum(&voter_names(&raft), &view, node);
     print_status(common, &format!("{node} can be rebooted; afterwards run: homing undrain {node}"));
     if loses_quorum {
@@ -34,8 +32,8 @@ async fn wait_until_idle(common: &CommonArgs, node: &str) -> Result<View, Failur
     let (mut was_drained, mut idle_since) = (false, None);
     let mut printed: Option<(Instant, String)> = None;
     loop {
-        let response = request_agent(common, &Request::NodeWork { node: node.to_owned() }).await?;
-        let Response::NodeWork(work) = response else { return Err(unexpected_reply(&response)) };
+        let work: NodeWork =
+            request_agent(common, &Request::NodeWork { node: node.into() }).await?.content()?;
         if was_drained && !work.is_drained {
             let what = format!("{node} cannot be rebooted yet");
             return Err(Failure::new(ExitCode::Failed, what, "the drain was cancelled by `homing undrain`"));

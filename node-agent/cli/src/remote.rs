@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use machine::exit::{ExitCode, Failure};
-use protocol::api::client::{Client, unexpected_reply};
+use protocol::api::client::Client;
 use protocol::api::{PrivateDetails, Request, Response};
 use protocol::view::{Process, View};
 
@@ -26,18 +26,6 @@ pub(super) async fn request_home(
     connect_to_home(common, process.home.as_deref()).await?.request(request, |_, _| {}).await
 }
 
-/// Sends a signal to a process of another home, and returns its command line.
-pub(super) async fn signal_remote_process(
-    common: &CommonArgs,
-    process: &ProcessName,
-    signal: i32,
-) -> Result<String, Failure> {
-    match request_home(common, process, &Request::Signal { pid: process.pid, signal }).await? {
-        Response::Signalled { command } => Ok(command),
-        other => Err(unexpected_reply(&other)),
-    }
-}
-
 /// Like [`request_complete_view`], but adds the arguments and obstacles of other homes' processes where the user may
 /// read them.
 pub(super) async fn request_detailed_view(client: &mut Client, all: bool) -> Result<View, Failure> {
@@ -45,9 +33,8 @@ pub(super) async fn request_detailed_view(client: &mut Client, all: bool) -> Res
     if view.processes.iter().all(|process| process.home == view.node) {
         return Ok(view);
     }
-    let details = match client.request(&Request::PrivateDetails, |_, _| {}).await {
-        Ok(Response::PrivateDetails(details)) => details,
-        Ok(other) => return Err(unexpected_reply(&other)),
+    let details: Vec<PrivateDetails> = match client.request(&Request::PrivateDetails, |_, _| {}).await {
+        Ok(response) => response.content()?,
         // An older agent knows only the program names.
         Err(failure) if failure.code == ExitCode::Version => return Ok(view),
         Err(failure) => return Err(failure),

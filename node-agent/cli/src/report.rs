@@ -29,8 +29,7 @@ pub(super) async fn print_usage_report(common: &CommonArgs, args: ReportArgs) ->
         by_user: args.by.contains(&ReportKey::User),
         by_node: args.by.contains(&ReportKey::Node),
     };
-    let response = request_agent(common, &Request::UsageReport(query)).await?;
-    let Response::UsageReport(rows) = response else { return Err(unexpected_reply(&response)) };
+    let rows: Vec<UsageRow> = request_agent(common, &Request::UsageReport(query)).await?.content()?;
     if rows.is_empty()
         && let Some(name) = &args.node
     {

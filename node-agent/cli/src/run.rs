@@ -12,6 +12,7 @@ use machine::procfs;
 use machine::runs::FileId;
 use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::jobs::JobRequest;
+use protocol::api::runs::RunReport;
 use protocol::api::{Request, Response};
 
 use super::args::{CommonArgs, RunArgs};
@@ -85,8 +86,7 @@ fn print_run_report(common: &CommonArgs) -> Result<(), Failure> {
     })?;
     let timed_out =
         |_| Failure::new(ExitCode::NoAgent, "cannot report on the run", "the agent does not answer");
-    let response = reply.map_err(timed_out)??;
-    let Response::RunReport { report, detail } = response else { return Err(unexpected_reply(&response)) };
+    let (report, detail): (RunReport, Option<String>) = reply.map_err(timed_out)??.content()?;
     for (index, line) in report.lines(detail.as_deref()).iter().enumerate() {
         print_status(common, &format!("{} {line}", if index == 0 { "homing:" } else { " " }));
     }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use machine::exit::Failure;
-use protocol::api::client::{Client, unexpected_reply};
-use protocol::api::{Request, Response};
+use protocol::api::Request;
+use protocol::api::client::Client;
 use protocol::view::{
     Confinement, EventKind, LoggedEvent, MoveInProgress, Process, ProcessState, View, came_home_text,
 };
@@ -74,10 +74,7 @@ fn name_order(name: &str) -> (Vec<Vec<u8>>, String) {
 /// Fetches the agent's view of the cluster, which may omit processes of other homes if there are many. With `all`, it
 /// includes the processes that homing does not manage.
 pub(super) async fn request_view(client: &mut Client, all: bool) -> Result<View, Failure> {
-    match client.request(&Request::View { all }, |_, _| {}).await? {
-        Response::View(view) => Ok(*view),
-        other => Err(unexpected_reply(&other)),
-    }
+    client.request(&Request::View { all }, |_, _| {}).await?.content().map(|view: Box<_>| *view)
 }
 
 fn process_table(view: &View, is_bold: bool) -> Table<(&Process, usize)> {

@@ -1,9 +1,9 @@
 //! Fetches the processes of a cluster that has more than fit in one message.
 
 use machine::exit::{ExitCode, Failure};
-use protocol::api::client::{Client, unexpected_reply};
+use protocol::api::Request;
+use protocol::api::client::Client;
 use protocol::api::pages::{ViewPage, ViewQuery};
-use protocol::api::{Request, Response};
 use protocol::view::{Process, View};
 
 use super::show::request_view;
@@ -32,10 +32,7 @@ pub(super) async fn request_complete_view(client: &mut Client, all: bool) -> Res
 }
 
 pub(super) async fn request_page(client: &mut Client, query: ViewQuery) -> Result<ViewPage, Failure> {
-    match client.request(&Request::ViewPage(query), |_, _| {}).await? {
-        Response::ViewPage(page) => Ok(*page),
-        other => Err(unexpected_reply(&other)),
-    }
+    client.request(&Request::ViewPage(query), |_, _| {}).await?.content().map(|page: Box<_>| *page)
 }
 
 /// A view with fewer processes is complete. Above this, the agent may have dropped some to fit it into a message.

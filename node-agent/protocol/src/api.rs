@@ -321,7 +321,7 @@ impl Target {
 }
 
 /// The agent's response to a [`Request`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, derive_more::TryInto)]
 pub enum Response {
     /// Reply to `View`.
     View(Box<View>),

@@ -184,14 +184,9 @@ pub enum PeerResponse {
 }
 
 /// A private key in PEM format, which debug output omits.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, derive_more::Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[debug("SecretPem(..)")]
 pub struct SecretPem(pub String);
-
-impl std::fmt::Debug for SecretPem {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("SecretPem(..)")
-    }
-}
 
 /// The message with which an agent introduces itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

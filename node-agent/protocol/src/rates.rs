@@ -3,15 +3,13 @@
 //! A guest knows how much passes through each descriptor of a body, and home knows which pipe or socket the descriptor
 //! refers to. Each node reports its part as [`NodeRates`], and the viewer's agent joins them into [`ClusterRates`].
 
-use std::iter::Sum;
-use std::ops::Add;
-
+use derive_more::{Add, Sum};
 use ipc_messages::traffic::ProcessFd;
 use serde::{Deserialize, Serialize};
 use transport::wire::added;
 
 /// A transfer rate.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, Add, Sum)]
 pub struct Rate {
     /// Bytes per second.
     pub bytes_per_s: f32,
@@ -25,23 +23,6 @@ impl Rate {
     pub fn is_active(&self) -> bool {
         let parts = [self.bytes_per_s, self.messages_per_s];
         parts.iter().all(|part| part.is_finite() && *part >= 0.0) && parts.iter().any(|part| *part > 0.0)
-    }
-}
-
-impl Add for Rate {
-    type Output = Rate;
-
-    fn add(self, other: Rate) -> Rate {
-        Rate {
-            bytes_per_s: self.bytes_per_s + other.bytes_per_s,
-            messages_per_s: self.messages_per_s + other.messages_per_s,
-        }
-    }
-}
-
-impl Sum for Rate {
-    fn sum<I: Iterator<Item = Rate>>(rates: I) -> Rate {
-        rates.fold(Rate::default(), Add::add)
     }
 }
 

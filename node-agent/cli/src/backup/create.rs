@@ -9,8 +9,7 @@ use std::path::{Path, PathBuf};
 use machine::clock::unix_ms;
 use machine::config::NodeDirs;
 use machine::exit::{ExitCode, Failure, OrFail};
-use protocol::api::client::unexpected_reply;
-use protocol::api::{Request, Response};
+use protocol::api::Request;
 use serde::Serialize;
 
 use super::file::{self, Header};
@@ -55,10 +54,7 @@ pub(crate) async fn create(common: &CommonArgs, path: &Path, json: bool) -> Resu
     }
     let _lock = lock_state_dir(&dirs, &what)?;
     let failed = |error| state_dir_failure(&dirs, &what, &error);
-    let response = request_agent(common, &Request::ExportState).await?;
-    let Response::StateExported { index, has_quorum } = response else {
-        return Err(unexpected_reply(&response));
-    };
+    let (index, has_quorum): (u64, bool) = request_agent(common, &Request::ExportState).await?.content()?;
     let state = fs::read(dirs.exported_state_file()).map_err(failed)?;
     fs::remove_file(dirs.exported_state_file()).map_err(failed)?;
     let header = Header { created_unix_ms: unix_ms(), index, files: read_node_files(&dirs).map_err(failed)? };

@@ -3,9 +3,8 @@
 use checkpoint::caller::Rendezvous;
 use checkpoint::link::Link;
 use machine::exit::{ExitCode, Failure, OrFail};
-use protocol::api::client::unexpected_reply;
+use protocol::api::Request;
 use protocol::api::runs::Restore;
-use protocol::api::{Request, Response};
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use crate::args::{CheckpointArgs, CommonArgs};
@@ -39,8 +38,7 @@ fn start_helper(common: &CommonArgs, restores: bool) -> Result<Link, Failure> {
 /// Returns the `homing restore` commands of this user, or for root those of all users.
 fn running_restores(common: &CommonArgs) -> Result<Vec<Restore>, Failure> {
     match run_verb(common, request_agent(common, &Request::Restores)) {
-        Ok(Response::Restores(restores)) => Ok(restores),
-        Ok(other) => Err(unexpected_reply(&other)),
+        Ok(response) => response.content(),
         // An agent of release 0.3.0 records none.
         Err(failure) if failure.code == ExitCode::Version => Ok(Vec::new()),
         Err(failure) => Err(failure),

@@ -69,38 +69,21 @@ pub(super) fn save_program(
         fds.map(|fd| STREAM_NAMES[fd]).join(" and ")
     };
     let (cut, files) = (replaced(|file| file.file_type().is_fifo()), replaced(Metadata::is_file));
+    let caution = |what: &str, why: &str, advice: &str| {
+        warn(common, &Failure::new(ExitCode::Done, what, why).with_advice(advice))
+    };
     if !files.is_empty() {
         let what = format!("the program's {files} will not continue in the same file");
-        let failure = Failure::new(ExitCode::Done, what, "its user cannot open that file again");
-        warn(common, &failure.with_advice("redirect `homing restore` instead"));
+        caution(&what, "its user cannot open that file again", "redirect `homing restore` instead");
     }
     if args.stop && !cut.is_empty() {
-        let failure = Failure::new(
-            ExitCode::Done,
-            format!("the program's pipe for {cut} is cut"),
-            "its other end was not saved",
-        );
-        warn(
-            common,
-            &failure.with_advice(
-                "connect `homing restore` instead, or save the shell that runs a whole pipeline",
-            ),
-        );
+        let advice = "connect `homing restore` instead, or save the shell that runs a whole pipeline";
+        caution(&format!("the program's pipe for {cut} is cut"), "its other end was not saved", advice);
     }
     if lacks_temporary_files {
         let why = "they are too large, unreadable or another user's, and a reboot may delete them";
-        let failure = Failure::new(
-            ExitCode::Done,
-            "the checkpoint lacks temporary files that the program may need",
-            why,
-        );
-        warn(
-            common,
-            &failure.with_advice(format!(
-                "keep a copy of those that `homing checkpoint --show {}` lists",
-                path.display()
-            )),
-        );
+        let advice = format!("keep a copy of those that `homing checkpoint --show {}` lists", path.display());
+        caution("the checkpoint lacks temporary files that the program may need", why, &advice);
     }
     if args.json {
         return show::print_saved(path, written);

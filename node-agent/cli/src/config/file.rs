@@ -1,14 +1,16 @@
 //! Parses the agent's configuration file into command-line arguments.
 
+use std::io;
 use std::path::Path;
 
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction};
 use machine::exit::{ExitCode, Failure};
+use machine::user_files::check_protected;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::{agent_command, configurable_flags, permissions, summarize};
+use super::{agent_command, configurable_flags, summarize};
 use crate::text_file::{self, Position, TextError, TextFile};
 
 /// One key of the file.
@@ -49,11 +51,17 @@ enum Problem {
 
 /// Reads and validates a configuration file.
 pub(super) fn read(path: &Path) -> Result<Vec<Entry>, Failure> {
-    permissions::check(path).map_err(|error| {
+    check_permissions(path).map_err(|error| {
         Failure::from_error(ExitCode::Failed, format!("cannot use {}", path.display()), &error)
             .with_advice("it must be a file that only root can change or replace: see chown and chmod go-w")
     })?;
     text_file::parse_file(path, FILE_BYTES_MAX, parse)
+}
+
+/// Checks that no other user can change the file or anything on the way to it, since it decides whom root's agent trusts.
+fn check_permissions(file: &Path) -> io::Result<()> {
+    let is_regular = check_protected(file)?.metadata().is_file();
+    if is_regular { Ok(()) } else { Err(io::Error::other("it is not a regular file")) }
 }
 
 fn parse(file: &TextFile) -> Result<Vec<Entry>, FileError> {

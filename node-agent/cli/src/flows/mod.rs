@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use machine::exit::Failure;
 use ports::control::{self, PortRow};
-use protocol::api::client::unexpected_reply;
 use protocol::api::{Connection, Request, Response};
 use protocol::rates::ClusterRates;
 use protocol::view::{FlowSnapshot, Process};
@@ -59,10 +58,7 @@ impl FlowMeter {
         processes: Vec<Process>,
     ) -> Result<FlowSnapshot, Failure> {
         let mut agent = connect(common).await?;
-        let response = agent.request(&Request::Connections, |_, _| {}).await?;
-        let Response::Connections(connections) = response else {
-            return Err(unexpected_reply(&response));
-        };
+        let connections = agent.request(&Request::Connections, |_, _| {}).await?.content()?;
         // An agent that lacks these requests has offloaded no ends of direct channels, and measures no rates.
         let offloaded = match agent.request(&Request::OffloadedEnds, |_, _| {}).await {
             Ok(Response::OffloadedEnds(offloaded)) => offloaded,

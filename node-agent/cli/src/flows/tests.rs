@@ -4,7 +4,7 @@ use ports::control::{PortClient, PortUsage, QueueLevel};
 use ports::names::{Port, SocketKind};
 use ports::users::{PeerProcess, User};
 use protocol::rates::{EndRate, HomeRates, LinkKind, LinkRate, OpenDescriptor, Rate, SharedMemoryRate};
-use protocol::view::{Conversation, ConversationEnd, NodeTraffic, PortStatus, QueueDepth};
+use protocol::view::{Conversation, ConversationEnd, PortStatus, QueueDepth};
 
 use super::*;
 

@@ -6,10 +6,10 @@ use clap::Args;
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::job_client::JobClient;
-use protocol::api::jobs::{JobFilter, JobRequest, JobResponse, JobRow};
+use protocol::api::jobs::{JobFilter, JobRequest, JobRow};
 
 use super::args::JobsArgs;
-use super::{describe_job, unexpected_reply};
+use super::describe_job;
 use crate::args::CommonArgs;
 use crate::output::{print_and_replace_failure, print_status};
 use crate::values::{self, PointInTime};
@@ -113,8 +113,8 @@ impl Pages {
     /// Returns the next rows, or `None` after the last ones.
     pub(super) async fn fetch(&mut self, agent: &mut JobClient) -> Result<Option<Vec<JobRow>>, Failure> {
         let Some(filter) = self.next.take() else { return Ok(None) };
-        let response = agent.request(&JobRequest::Select(filter.clone())).await?;
-        let JobResponse::Rows { rows, more } = response else { return Err(unexpected_reply(&response)) };
+        let (rows, more): (Vec<JobRow>, u32) =
+            agent.request(&JobRequest::Select(filter.clone())).await?.content()?;
         self.next = next_page(filter, &rows, more);
         Ok(Some(rows))
     }

@@ -7,7 +7,7 @@ use job_options::Draft;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::Client;
 use protocol::api::job_client::JobClient;
-use protocol::api::jobs::{JobRequest, JobResponse, JobRow};
+use protocol::api::jobs::{JobRequest, JobRow};
 
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
@@ -141,10 +141,7 @@ pub(super) async fn resume_jobs(common: &CommonArgs, args: JobListArgs) -> Resul
     // All jobs are released first, so that they are restored side by side.
     for job in values::expand_task_ranges(args.jobs)? {
         let release = async {
-            let row = match agent.request_once(&JobRequest::Find { job }).await? {
-                JobResponse::Row(row) => row,
-                other => return Err(unexpected_reply(&other)),
-            };
+            let row: Box<JobRow> = agent.request_once(&JobRequest::Find { job }).await?.content()?;
             Ok((describe_job(&row), agent.release(&row.id).await?))
         };
         match release.await {
@@ -166,10 +163,7 @@ pub(super) async fn request_rows(
     client: &mut Client,
     request: JobRequest,
 ) -> Result<(Vec<JobRow>, u32), Failure> {
-    match send_job_request(client, request).await? {
-        JobResponse::Rows { rows, more } => Ok((rows, more)),
-        other => Err(unexpected_reply(&other)),
-    }
+    send_job_request(client, request).await?.content()
 }
 
 pub(super) async fn requeue_jobs(common: &CommonArgs, args: JobListArgs) -> Result<(), Failure> {

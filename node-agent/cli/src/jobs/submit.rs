@@ -6,7 +6,7 @@ use cluster::queue::{JobOptions, JobSpec};
 use console::{Attachment, Console};
 use machine::exit::{ExitCode, Failure};
 use protocol::api::job_client::JobClient;
-use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
+use protocol::api::jobs::{JobRequest, NewJob};
 
 use serde::Serialize;
 use slurm::batch::job::reserve_whole_node;
@@ -85,14 +85,8 @@ async fn fetch_description(
     job: String,
     only_failed: bool,
 ) -> Result<Box<NewJob>, Failure> {
-    match JobClient::connect(&common.agent_socket())
-        .await?
-        .request(&JobRequest::Describe { job, only_failed })
-        .await?
-    {
-        JobResponse::Description(job) => Ok(job),
-        other => Err(super::unexpected_reply(&other)),
-    }
+    let mut agent = JobClient::connect(&common.agent_socket()).await?;
+    agent.request(&JobRequest::Describe { job, only_failed }).await?.content()
 }
 
 /// Makes a job's name one that may repeat, if an unfinished job has it. Slurm's users submit one script many times.
@@ -154,9 +148,7 @@ async fn send_submission(
             response => break response?,
         }
     };
-    let JobResponse::Submitted { job: id, warning } = response else {
-        return Err(super::unexpected_reply(&response));
-    };
+    let (id, warning): (u64, Option<String>) = response.content()?;
     let has_old_nodes = !warnings.is_empty();
     warnings.extend(warning);
     warnings.extend(slurm.named_variables.warnings(&job.spec, slurm.is_requested, has_old_nodes));

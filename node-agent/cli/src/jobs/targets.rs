@@ -8,15 +8,16 @@ use machine::exit::{ExitCode, Failure};
 use machine::procfs;
 use machine::sys::Errno;
 use machine::user_process::PinnedProcess;
-use protocol::api::client::Client;
-use protocol::api::jobs::{JobRequest, JobResponse, JobRow};
+use protocol::api::client::{Client, unexpected_reply};
+use protocol::api::jobs::{JobRequest, JobRow};
+use protocol::api::{Request, Response};
 use rustix::process::Signal;
 
-use super::{send_job_request, unexpected_reply};
+use super::send_job_request;
 use crate::args::CommonArgs;
 use crate::output::{confirm, print_and_replace_failure};
 use crate::process_name::ProcessName;
-use crate::remote::signal_remote_process;
+use crate::remote::request_home;
 use crate::{connect, print_status, show};
 
 /// Describes a job in one line, for messages to the user.
@@ -60,8 +61,7 @@ async fn apply_to_job(
     request: impl Fn(String) -> JobRequest,
 ) -> Result<(), Failure> {
     let row = match send_job_request(client, JobRequest::Find { job: job.to_owned() }).await {
-        Ok(JobResponse::Row(row)) => *row,
-        Ok(other) => return Err(unexpected_reply(&other)),
+        Ok(response) => response.content::<Box<JobRow>>()?,
         Err(failure) if failure.code == ExitCode::NotFound && effect == VerbReversibility::Irreversible => {
             let Some(process) = describe_process_with_pid(client, job).await? else { return Err(failure) };
             let next = format!("{job} is the PID of {process}; to signal it: homing kill --pid {job}");
@@ -144,7 +144,8 @@ pub(crate) async fn signal_process(
     signal: i32,
 ) -> Result<String, Failure> {
     if process.home.as_deref().is_some_and(|home| home != node) {
-        let command = signal_remote_process(common, process, signal).await?;
+        let response = request_home(common, process, &Request::Signal { pid: process.pid, signal }).await?;
+        let Response::Signalled { command } = response else { return Err(unexpected_reply(&response)) };
         return Ok(format!("process {process}, {command}"));
     }
     let what = format!("cannot send a signal to process {} of {node}", process.pid);

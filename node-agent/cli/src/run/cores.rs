@@ -7,9 +7,8 @@ use std::{env, fs};
 
 use machine::exit::Failure;
 use machine::user_files::open_input;
-use protocol::api::client::unexpected_reply;
+use protocol::api::Request;
 use protocol::api::runs::UsableCores;
-use protocol::api::{Request, Response};
 use rustix::fs::OFlags;
 
 use crate::args::{CommonArgs, CoreCount};
@@ -74,10 +73,7 @@ pub(crate) fn has_jobs_option(flags: &str) -> bool {
 }
 
 async fn fetch_usable_cores(common: &CommonArgs) -> Result<UsableCores, Failure> {
-    match request_agent(common, &Request::UsableCores).await? {
-        Response::UsableCores(usable) => Ok(usable),
-        other => Err(unexpected_reply(&other)),
-    }
+    request_agent(common, &Request::UsableCores).await?.content()
 }
 
 /// Returns whether the user has a setting elsewhere that this variable would override.

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use ::jobs::output::Stream;
 use machine::exit::Failure;
-use protocol::api::jobs::{JobRequest, JobResponse, TaskOutput};
+use protocol::api::jobs::{JobRequest, TaskOutput};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 use tui::{Event, LOG_BYTES_MAX, LogTail};
 
 use super::Feed;
 use crate::args::CommonArgs;
-use crate::jobs::{send_job_request, unexpected_reply};
+use crate::jobs::send_job_request;
 use crate::{OrFail, connect};
 
 /// Sends the dashboard the end of a task's output whenever it has changed, until the task has finished.
@@ -148,10 +148,7 @@ impl RequestSlots {
             let _slot = slot;
             send_job_request(&mut connect(&common).await?, request).await
         });
-        match reply.await.or_fail(CANNOT_READ)?? {
-            JobResponse::Output(output) => Ok(*output),
-            other => Err(unexpected_reply(&other)),
-        }
+        reply.await.or_fail(CANNOT_READ)??.content().map(|output: Box<_>| *output)
     }
 }
 

@@ -17,7 +17,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 use tui::terminal::Terminal;
-use tui::{App, Charset, Event, Request, Subscription, Theme};
+use tui::{App, Charset, Event, Request, Theme};
 
 use super::args::{Color, CommonArgs};
 use super::{block_on, connect, print_status};
@@ -83,7 +83,7 @@ pub(super) fn show_dashboard(
     };
     feed.send(Event::View(Box::new(first)));
     let (requests, queued_requests) = mpsc::unbounded_channel();
-    let (publisher, topics) = subscription::channel();
+    let (publish, topics) = subscription::channel();
     std::thread::spawn(move || {
         if let Err(failure) = block_on(feed.run(topics, queued_requests, stop)) {
             feed.send(Event::Disconnected(failure.to_string()));
@@ -97,8 +97,7 @@ pub(super) fn show_dashboard(
     let app = App::new(theme, Charset::from_environment(), offset.whole_seconds());
     // If the other thread has ended, the dashboard learns of that from the closed channel of events.
     let on_request = |request: Request| drop(requests.send(request));
-    let on_subscription = |subscription: Subscription| publisher.publish(subscription);
-    tui::run(terminal, app, &received, on_request, on_subscription).map_err(|error| failed(&error))
+    tui::run(terminal, app, &received, on_request, &publish).map_err(|error| failed(&error))
 }
 
 async fn fetch_first_view(common: &CommonArgs) -> Result<View, Failure> {

@@ -14,33 +14,23 @@ pub(super) struct Topics {
     pub(super) log: Topic<String>,
 }
 
-/// The dashboard's end of [`Topics`].
-#[derive(Default)]
-pub(super) struct Publisher {
-    flows: watch::Sender<Option<()>>,
-    usage: watch::Sender<Option<()>>,
-    tasks: watch::Sender<Option<String>>,
-    log: watch::Sender<Option<String>>,
-}
-
-pub(super) fn channel() -> (Publisher, Topics) {
-    let publisher = Publisher::default();
+/// Returns the function with which the dashboard publishes its subscription, and the topics that it changes.
+pub(super) fn channel() -> (impl Fn(Subscription), Topics) {
+    let (flows, usage) = (watch::Sender::new(None), watch::Sender::new(None));
+    let (tasks, log) = (watch::Sender::new(None), watch::Sender::new(None));
     let topics = Topics {
-        flows: publisher.flows.subscribe(),
-        usage: publisher.usage.subscribe(),
-        tasks: publisher.tasks.subscribe(),
-        log: publisher.log.subscribe(),
+        flows: flows.subscribe(),
+        usage: usage.subscribe(),
+        tasks: tasks.subscribe(),
+        log: log.subscribe(),
     };
-    (publisher, topics)
-}
-
-impl Publisher {
-    pub(super) fn publish(&self, subscription: Subscription) {
-        update(&self.flows, subscription.flows.then_some(()));
-        update(&self.usage, subscription.usage.then_some(()));
-        update(&self.tasks, subscription.tasks_of);
-        update(&self.log, subscription.log_of);
-    }
+    let publish = move |subscription: Subscription| {
+        update(&flows, subscription.flows.then_some(()));
+        update(&usage, subscription.usage.then_some(()));
+        update(&tasks, subscription.tasks_of);
+        update(&log, subscription.log_of);
+    };
+    (publish, topics)
 }
 
 fn update<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
@@ -76,7 +66,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_change_of_its_own_topic_restarts_a_loop() {
-        let ((publisher, topics), started) = (channel(), RefCell::new(Vec::new()));
+        let ((publish, topics), started) = (channel(), RefCell::new(Vec::new()));
         let mut following = pin!(follow(topics.log, async |task: String| {
             started.borrow_mut().push(task);
             std::future::pending::<()>().await;
@@ -84,15 +74,11 @@ mod tests {
         for (task, flows) in
             [(None, false), (Some("7"), false), (Some("7"), true), (Some("8"), true), (None, true)]
         {
-            publisher.publish(Subscription {
-                log_of: task.map(String::from),
-                flows,
-                ..Subscription::default()
-            });
+            publish(Subscription { log_of: task.map(String::from), flows, ..Subscription::default() });
             assert!(poll!(following.as_mut()).is_pending());
         }
         assert_eq!(*started.borrow(), ["7", "8"]);
-        drop(publisher);
+        drop(publish);
         assert!(poll!(following.as_mut()).is_ready());
     }
 }

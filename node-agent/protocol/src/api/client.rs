@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use derive_more::TryIntoError;
 use machine::exit::{ExitCode, Failure, error_chain};
 use machine::procfs;
 use machine::user_files::is_machines_root;
@@ -211,6 +212,16 @@ fn check_size(request: &Request) -> Result<(), Failure> {
 fn connection_failure(socket: &Path, why: impl fmt::Display) -> Failure {
     let what = format!("cannot talk to the agent at {}", socket.display());
     Failure::new(ExitCode::NoAgent, what, why).with_advice(NO_AGENT_HINT)
+}
+
+impl Response {
+    /// Returns the content of the variant that holds a `T`.
+    ///
+    /// # Errors
+    /// Fails if this is another variant.
+    pub fn content<T: TryFrom<Self, Error = TryIntoError<Self>>>(self) -> Result<T, Failure> {
+        T::try_from(self).map_err(|error| unexpected_reply(&error.input))
+    }
 }
 
 /// Returns the failure for a response that does not match its request, which indicates a bug in the client or the

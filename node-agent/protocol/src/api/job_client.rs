@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cluster::ProposalId;
+use derive_more::TryIntoError;
 use machine::exit::{ExitCode, Failure};
 use tokio::time::{Instant, sleep};
 use transport::wire;
@@ -120,10 +121,7 @@ impl JobClient {
             Failure::from_error(ExitCode::Failed, "cannot submit the job: it is too long", &error)
                 .with_advice("put long arguments into a file, or split the job")
         })?;
-        match self.request(&JobRequest::SubmissionId).await? {
-            JobResponse::SubmissionId(id) => Ok(id),
-            other => Err(unexpected_reply(&other)),
-        }
+        self.request(&JobRequest::SubmissionId).await?.content()
     }
 
     /// Returns the capacity of the nodes.
@@ -131,10 +129,7 @@ impl JobClient {
     /// # Errors
     /// Fails like [`Client::request`].
     pub async fn capacity(&mut self) -> Result<ClusterCapacity, Failure> {
-        match self.request(&JobRequest::Capacity).await? {
-            JobResponse::Capacity(capacity) => Ok(*capacity),
-            other => Err(unexpected_reply(&other)),
-        }
+        self.request(&JobRequest::Capacity).await?.content().map(|capacity: Box<_>| *capacity)
     }
 
     /// Returns the row of a job or task.
@@ -142,10 +137,7 @@ impl JobClient {
     /// # Errors
     /// `NotFound` if there is no such job.
     pub async fn find_job(&mut self, job: &str) -> Result<JobRow, Failure> {
-        match self.request(&JobRequest::Find { job: job.to_owned() }).await? {
-            JobResponse::Row(row) => Ok(*row),
-            other => Err(unexpected_reply(&other)),
-        }
+        self.request(&JobRequest::Find { job: job.to_owned() }).await?.content().map(|row: Box<_>| *row)
     }
 
     /// Like [`JobClient::find_job`], but waits while the job is queued and the agent cannot show it yet.
@@ -198,9 +190,16 @@ impl JobClient {
 /// # Errors
 /// Fails like [`Client::request`].
 pub async fn send(client: &mut Client, request: JobRequest) -> Result<JobResponse, Failure> {
-    match client.request(&Request::Job(request), |_, _| {}).await? {
-        Response::Job(response) => Ok(response),
-        other => Err(client::unexpected_reply(&other)),
+    client.request(&Request::Job(request), |_, _| {}).await?.content()
+}
+
+impl JobResponse {
+    /// Returns the content of the variant that holds a `T`.
+    ///
+    /// # Errors
+    /// Fails if this is another variant.
+    pub fn content<T: TryFrom<Self, Error = TryIntoError<Self>>>(self) -> Result<T, Failure> {
+        T::try_from(self).map_err(|error| unexpected_reply(&error.input))
     }
 }
 

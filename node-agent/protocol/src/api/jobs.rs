@@ -180,7 +180,7 @@ pub struct NewJob {
 }
 
 /// The response to a [`JobRequest`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::TryInto)]
 pub enum JobResponse {
     /// An idempotency key for a submission.
     SubmissionId(cluster::ProposalId),

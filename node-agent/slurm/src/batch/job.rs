@@ -6,8 +6,8 @@ use std::os::unix::ffi::OsStringExt;
 use cluster::queue::{GPU_RESOURCE, JobSpec, ProgramSpec};
 use job_options::Draft;
 use machine::exit::{ExitCode, Failure, OrFail};
-use protocol::api::job_client::{JobClient, unexpected_reply};
-use protocol::api::jobs::{JobRequest, JobResponse, NewJob};
+use protocol::api::job_client::JobClient;
+use protocol::api::jobs::{JobRequest, NewJob};
 
 use super::variables::{self, Allocation};
 use crate::refusal;
@@ -38,11 +38,7 @@ pub(crate) async fn submit(
     let failed = |failure| Failure { code: ExitCode::Failed, what: what.into(), ..failure };
     job.check_limits().map_err(failed)?;
     let submission_id = agent.prepare_submission(&job).await?;
-    match agent.request(&JobRequest::Submit { submission_id, job: Box::new(job) }).await {
-        Ok(JobResponse::Submitted { job, warning }) => Ok((job, warning)),
-        Ok(other) => Err(unexpected_reply(&other)),
-        Err(failure) => Err(failed(failure)),
-    }
+    agent.request(&JobRequest::Submit { submission_id, job: Box::new(job) }).await.map_err(failed)?.content()
 }
 
 /// Restricts a job to one node, which is this one if the job may use it, and requests all its cores.

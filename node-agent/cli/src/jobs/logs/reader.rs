@@ -8,11 +8,10 @@ use jobs::output::{OutputChunk, Stream};
 use machine::accounts::look_up_user_name;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::job_client::JobClient;
-use protocol::api::jobs::{JobRequest, JobResponse, JobRow, TaskOutput};
+use protocol::api::jobs::{JobRequest, JobRow, TaskOutput};
 use transport::escape;
 
 use crate::args::CommonArgs;
-use crate::jobs::unexpected_reply;
 use crate::output::{check_written, print_status};
 
 /// One output stream of one attempt to run a task, with the current read position.
@@ -66,10 +65,7 @@ impl<'a> OutputReader<'a> {
         offset: u64,
     ) -> Result<TaskOutput, Failure> {
         let request = JobRequest::Output { job: self.row.id.clone(), attempt, stream: self.stream, offset };
-        match agent.request(&request).await? {
-            JobResponse::Output(output) => Ok(*output),
-            other => Err(unexpected_reply(&other)),
-        }
+        agent.request(&request).await?.content().map(|output: Box<_>| *output)
     }
 
     pub(super) fn needs_chunk(&self) -> bool {

@@ -6,18 +6,18 @@ use cluster::queue::{CapKind, QueueOrder, SubmissionRules, UNLIMITED, UserLoad};
 use itertools::Itertools;
 use machine::accounts::look_up_user_name;
 use machine::exit::Failure;
-use protocol::api::jobs::{JobRequest, JobResponse};
+use protocol::api::jobs::JobRequest;
 use protocol::api::queue::{DeviceRow, QueueReport, UserRow};
 use serde::Serialize;
 
 use crate::args::CommonArgs;
-use crate::jobs::{send_job_request, unexpected_reply};
+use crate::jobs::send_job_request;
 use crate::table::{Table, format_bytes};
 use crate::{connect, print, print_versioned, use_colour};
 
 pub(super) async fn show_queue(common: &CommonArgs, is_json: bool) -> Result<(), Failure> {
     let response = send_job_request(&mut connect(common).await?, JobRequest::QueueStatus).await?;
-    let JobResponse::Queue(report) = response else { return Err(unexpected_reply(&response)) };
+    let report: Box<QueueReport> = response.content()?;
     if is_json {
         return print_versioned(&report_json(&report));
     }

@@ -3,8 +3,8 @@
 use machine::exit::Failure;
 
 use super::{DetailsCursor, DetailsQuery, QUERIED_JOBS_MAX, TaskDetails};
-use crate::api::job_client::{JobClient, unexpected_reply};
-use crate::api::jobs::{JobRequest, JobResponse};
+use crate::api::job_client::JobClient;
+use crate::api::jobs::JobRequest;
 
 /// A query, and the place that it has reached.
 #[derive(Debug)]
@@ -35,8 +35,8 @@ impl DetailsPages {
         let Some((offset, start)) = self.next else { return Ok(None) };
         let end = self.jobs.len().min(offset + QUERIED_JOBS_MAX);
         let query = DetailsQuery { jobs: self.jobs[offset..end].to_vec(), start, ..self.query.clone() };
-        let response = agent.request(&JobRequest::Details(query)).await?;
-        let JobResponse::Details { rows, next } = response else { return Err(unexpected_reply(&response)) };
+        let (rows, next): (_, Option<DetailsCursor>) =
+            agent.request(&JobRequest::Details(query)).await?.content()?;
         let next_jobs = (end < self.jobs.len()).then_some((end, self.query.start));
         self.next = next.map(|cursor| (offset, cursor)).or(next_jobs);
         Ok(Some(rows))

@@ -8,7 +8,7 @@ use machine::exit::{ExitCode, Failure};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use super::{JobClient, unexpected_reply};
+use super::JobClient;
 use crate::api::jobs::{JobRequest, JobResponse};
 
 /// How far a job's suspended tasks are from running again.
@@ -89,10 +89,8 @@ impl JobClient {
         }
         let what = format!("cannot resume {job}");
         loop {
-            let now = match self.request(&JobRequest::ResumptionStatus { job: job.clone() }).await? {
-                JobResponse::ResumptionStatus(status) => status,
-                other => return Err(unexpected_reply(&other)),
-            };
+            let now: ResumptionStatus =
+                self.request(&JobRequest::ResumptionStatus { job: job.clone() }).await?.content()?;
             // The next resumption must find all tasks suspended again.
             if !now.failures.is_empty() && now.restoring == 0 {
                 let advice = format!(
