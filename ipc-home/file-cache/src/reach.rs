@@ -1,12 +1,12 @@
 //! Tells which descriptors a call can affect, so that the threads of a process do not disturb each other's descriptors.
 
-use std::ops::BitOr;
+use derive_more::BitOr;
 
 use crate::call::{Call, Kind, TableEffect};
 use crate::protocol::TRACKED_DESCRIPTORS;
 
 /// An upper bound for the descriptors that some calls can move, share or close.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, BitOr)]
 pub struct Reach {
     /// Bit n stands for all descriptors that equal n modulo 64.
     descriptors: u64,
@@ -50,16 +50,5 @@ impl Reach {
     #[must_use]
     pub fn overlaps(self, other: Reach) -> bool {
         self.descriptors & other.descriptors != 0 || self.changes_table && other.changes_table
-    }
-}
-
-impl BitOr for Reach {
-    type Output = Reach;
-
-    fn bitor(self, other: Reach) -> Reach {
-        Reach {
-            descriptors: self.descriptors | other.descriptors,
-            changes_table: self.changes_table || other.changes_table,
-        }
     }
 }

@@ -1,28 +1,19 @@
 //! The file in which a home warden tells its agent that a family has come home by itself.
 
-use std::fmt;
-
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use transport::text::Text;
 use transport::wire::extensible;
 
-/// The reason why a family must come home.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The reason why a family must come home. It is displayed as a noun phrase that completes "came home by itself,
+/// for ...".
+#[derive(Clone, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecallCause {
     /// The family needs this operation or resource, which is only available at home.
     Need(Text),
     /// The process with this PID is about to fork a pool of workers, which must start at home to migrate separately.
+    #[display("the forked workers of process {_0}")]
     Fork(u32),
-}
-
-/// Formats the cause as a noun phrase that completes "came home by itself, for ...".
-impl fmt::Display for RecallCause {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            RecallCause::Need(what) => what.fmt(f),
-            RecallCause::Fork(parent) => write!(f, "the forked workers of process {parent}"),
-        }
-    }
 }
 
 /// The content of a home warden's `CAME_HOME_EXTENSION`: a program has come

@@ -6,8 +6,9 @@ use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, RawDir, fcntl_setfl};
 use rustix::process::{Resource, getrlimit};
 
@@ -33,23 +34,19 @@ struct Table {
 pub struct HeldDescriptor(Arc<File>);
 
 impl HeldFiles {
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn is_empty(&self) -> bool {
-        self.lock().files.is_empty()
+        self.0.lock().files.is_empty()
     }
 
     /// Counts the files for this user, unless they already count for one. Until then there is no room for any.
     pub(super) fn count_against(&self, budget: &Budget, uid: u32) {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         table.claim = table.claim.take().or_else(|| budget.claim(uid).ok());
     }
 
     pub(super) fn has_room(&self, bytes: usize) -> bool {
         let fits = self.fits_in_fraction(bytes, 1);
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         let files = table.files.len() + table.queued.len() + 1;
         fits && table.claim.as_mut().is_some_and(|claim| claim.grow_to(files * DESCRIPTOR_BYTES))
     }
@@ -63,14 +60,14 @@ impl HeldFiles {
         // The warden needs descriptors for its other work.
         let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let files_max = limit.saturating_sub(OTHER_DESCRIPTORS).max(limit / 4).min(FILES_MAX);
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         table.queued.retain(|file| file.strong_count() > 0);
         let files = (table.files.len() + table.queued.len()) * divisor;
         (table.bytes + bytes) * divisor <= HELD_BYTES_MAX && (files as u64) < files_max
     }
 
     pub(super) fn insert(&self, file: Arc<File>, bytes: usize) -> FileId {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         table.last_id += 1;
         table.bytes += bytes;
         let id = FileId(table.last_id);
@@ -79,11 +76,11 @@ impl HeldFiles {
     }
 
     pub(super) fn get(&self, id: FileId) -> Option<HeldDescriptor> {
-        self.lock().files.get(&id).map(|(file, _)| file.clone())
+        self.0.lock().files.get(&id).map(|(file, _)| file.clone())
     }
 
     pub(super) fn remove(&self, id: FileId) {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         let Some((HeldDescriptor(file), bytes)) = table.files.remove(&id) else { return };
         table.bytes -= bytes;
         table.queued.extend((Arc::strong_count(&file) > 1).then(|| Arc::downgrade(&file)));

@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 use machine::pid::{HomePid, LocalPid};
 use machine::reason::{Reason, ReasonCode};
 use machine::sys::lease;
+use parking_lot::Mutex;
 use rustix::fs::CWD;
 
 pub use self::held_files::HeldDescriptor;
@@ -141,7 +142,7 @@ impl Promiser {
         let claim = self.claim_memory(identity.credentials.uid);
         self.over_budget_at = claim.is_none().then(Instant::now);
         let Some(claim) = claim else { return Ok(()) };
-        let session = SharedSession::new(Session::open(tid, identity.credentials.uid, claim)?);
+        let session = Arc::new(Mutex::new(Session::open(tid, identity.credentials.uid, claim)?));
         let (sender, lookups) = mpsc::sync_channel(QUEUED_LOOKUPS_MAX);
         let lists = Lists::open(&self.lists_dir, identity.credentials.uid);
         let finished = LookupThread::new(

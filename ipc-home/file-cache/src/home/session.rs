@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use machine::pid::{HomePid, LocalPid};
+use parking_lot::Mutex;
 
 use super::empty_files::EmptyFiles;
 use super::mounts::Mounts;
@@ -15,8 +16,7 @@ use crate::protocol::{DirectoryId, Entry, PROMISED_BYTES_MAX, Update};
 use crate::tree::Tree;
 
 /// A session whose lock is never held during I/O on a user's file.
-#[derive(Clone, Debug)]
-pub(super) struct SharedSession(Arc<Mutex<Session>>);
+pub(super) type SharedSession = Arc<Mutex<Session>>;
 
 #[derive(Debug)]
 pub(super) struct Session {
@@ -38,16 +38,6 @@ pub(super) struct Session {
     pub(super) cwd_refusal: Option<&'static str>,
     /// The update that has ended the session.
     end: Option<Update>,
-}
-
-impl SharedSession {
-    pub(super) fn new(session: Session) -> SharedSession {
-        SharedSession(Arc::new(Mutex::new(session)))
-    }
-
-    pub(super) fn lock(&self) -> MutexGuard<'_, Session> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Session {
