@@ -134,33 +134,24 @@ impl GuestHandoff {
         digest: Option<StateDigest>,
     ) -> Vec<GuestAction> {
         self.in_progress = None;
-        match (request, digest) {
-            (HandoffRequest::Prepare(epoch), _) => {
-                self.state = State::Prepared(epoch);
-                reply_with(HandoffReply::Prepared(epoch))
-            }
-            (HandoffRequest::Copy(epoch), _) => reply_with(HandoffReply::Copied(epoch)),
-            (HandoffRequest::Stop(epoch), _) => {
-                self.state = State::Stopped(epoch);
-                reply_with(HandoffReply::Stopped(epoch))
-            }
-            (HandoffRequest::Take(epoch), Some(digest)) => {
-                self.state = State::Captured(epoch, digest);
-                reply_with(HandoffReply::Taken(epoch, digest))
-            }
+        self.state = match (request, digest) {
+            (HandoffRequest::Prepare(epoch), _) => State::Prepared(epoch),
+            (HandoffRequest::Copy(_), _) => self.state,
+            (HandoffRequest::Stop(epoch), _) => State::Stopped(epoch),
+            (HandoffRequest::Take(epoch), Some(digest)) => State::Captured(epoch, digest),
             (HandoffRequest::Accept(epoch, expected), Some(digest)) if digest == expected => {
-                self.state = State::Restored(epoch, digest);
-                reply_with(HandoffReply::Accepted(epoch, digest))
+                State::Restored(epoch, digest)
             }
             // The digest is missing or differs from what was sent, so the family must not run.
             (HandoffRequest::Accept(..) | HandoffRequest::Take(_), _) => {
-                reply_with(HandoffReply::Failed(request))
+                return reply_with(HandoffReply::Failed(request));
             }
             // These requests take effect as soon as they are issued.
             (HandoffRequest::Start(_) | HandoffRequest::Resume { .. } | HandoffRequest::Discard(_), _) => {
-                Vec::new()
+                return Vec::new();
             }
-        }
+        };
+        request.success_reply(digest).map_or_else(Vec::new, reply_with)
     }
 
     /// Discards the family on this guest and has the warden exit.

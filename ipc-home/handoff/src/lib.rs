@@ -129,18 +129,25 @@ impl HandoffRequest {
         }
     }
 
+    /// Returns the reply that reports the success of this request. There is none for `Discard`, or for `Take` without
+    /// the digest of what was `taken`.
+    #[must_use]
+    pub fn success_reply(self, taken: Option<StateDigest>) -> Option<HandoffReply> {
+        Some(match self {
+            Self::Prepare(epoch) => HandoffReply::Prepared(epoch),
+            Self::Copy(epoch) => HandoffReply::Copied(epoch),
+            Self::Stop(epoch) => HandoffReply::Stopped(epoch),
+            Self::Take(epoch) => HandoffReply::Taken(epoch, taken?),
+            Self::Accept(epoch, digest) => HandoffReply::Accepted(epoch, digest),
+            Self::Start(epoch) | Self::Resume { epoch, .. } => HandoffReply::Running(epoch),
+            Self::Discard(_) => return None,
+        })
+    }
+
     /// Returns whether `reply` is a success or failure reply to this request.
     #[must_use]
     pub fn is_answered_by(self, reply: HandoffReply) -> bool {
-        match (self, reply) {
-            (Self::Prepare(_), HandoffReply::Prepared(epoch))
-            | (Self::Copy(_), HandoffReply::Copied(epoch))
-            | (Self::Stop(_), HandoffReply::Stopped(epoch))
-            | (Self::Take(_), HandoffReply::Taken(epoch, _))
-            | (Self::Start(_) | Self::Resume { .. }, HandoffReply::Running(epoch)) => epoch == self.epoch(),
-            (_, HandoffReply::Accepted(epoch, digest)) => self == Self::Accept(epoch, digest),
-            (_, HandoffReply::Failed(request)) => self == request,
-            _ => false,
-        }
+        let digest = if let HandoffReply::Taken(_, digest) = reply { Some(digest) } else { None };
+        reply == HandoffReply::Failed(self) || self.success_reply(digest) == Some(reply)
     }
 }

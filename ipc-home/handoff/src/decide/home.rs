@@ -1,9 +1,9 @@
 //! The home warden's state machine, which decides where its family runs and which guest wardens are still active.
 //!
 //! ```text
-//! MoveRequested ──▶ Record, Send … Send ──▶ Moved, or NotMoved and the family stays where it was
-//! MoveRequested ──▶ Refused                 (guest wardens that are no longer needed are dismissed first)
-//! Gone ───────────▶ nothing, or a rollback, or Lost if the body was there
+//! MigrationRequested ──▶ RecordEpoch, Send … Send ──▶ Migrated, or NotMigrated and the family stays where it was
+//! MigrationRequested ──▶ MigrationRefused   (guest wardens that are no longer needed are dismissed first)
+//! GuestGone ───────────▶ nothing, or a rollback, or FamilyLost if the body was there
 //! ```
 //! The steps of a migration are those of [`Placement`]. The last request sent awaits its reply. If an event supersedes
 //! it, [`HomeMachine::awaits_reply`] returns false and the driver abandons it.
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use transport::Epoch;
 
-use crate::placement::{self, CallVerdict, Placement, Reason};
+use crate::placement::{self, CallVerdict, HomeAction, Placement};
 use crate::{HandoffReply, HandoffRequest, Incarnation, Location};
 
 /// An input to the home warden's state machine.
@@ -36,29 +36,6 @@ pub enum HomeEvent {
     GuestGone(Incarnation),
     /// Home has restored a lost family from its recovery point, since which it has had no effect. It does not run yet.
     PointRestored,
-}
-
-/// An action for the home warden to perform. Actions are performed in the order returned.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum HomeAction {
-    /// Record on disk that all epochs up to this one may be in use.
-    RecordEpoch(Epoch),
-    /// Send a request to a location. Every request except [`HandoffRequest::Discard`] gets a reply.
-    Send(Location, HandoffRequest),
-    /// Deactivate this guest warden, and have it discard any bodies of this epoch or an earlier one.
-    DismissGuest(Incarnation, Epoch),
-    /// Reject the latest migration request. A migration that is already in progress is not affected.
-    MigrationRefused(Reason),
-    /// The migration succeeded.
-    Migrated,
-    /// The migration failed, and the family continues at its source.
-    NotMigrated(Reason),
-    /// The body is lost, so every process of the family must exit unless it is recovered.
-    FamilyLost(Reason),
-    /// The attempt to take a recovery point has ended, and the family continues where it was.
-    PointFinished,
-    /// Let the family run at home from its recovery point.
-    Recovered,
 }
 
 /// The state machine of one home warden.
@@ -146,23 +123,16 @@ impl HomeMachine {
         self.translate_actions(actions).into_iter().map(refused).collect()
     }
 
-    /// Converts the placement's actions into the home warden's. Guest wardens that are no longer needed are dismissed
-    /// first, because that needs no reply and they may hold resources that are needed elsewhere.
-    fn translate_actions(&mut self, actions: Vec<placement::Action>) -> Vec<HomeAction> {
+    /// Replaces the placement's `Discard` requests to guests by the dismissal of those that are no longer needed. That
+    /// comes first, because it needs no reply and they may hold resources that are needed elsewhere.
+    fn translate_actions(&mut self, actions: Vec<HomeAction>) -> Vec<HomeAction> {
         if actions.is_empty() {
             return Vec::new();
         }
         let mut translated = self.dismiss_unused_guests();
-        translated.extend(actions.into_iter().filter_map(|action| match action {
-            placement::Action::Send(Location::Guest(_), HandoffRequest::Discard(_)) => None,
-            placement::Action::Send(location, request) => Some(HomeAction::Send(location, request)),
-            placement::Action::RecordEpoch(epoch) => Some(HomeAction::RecordEpoch(epoch)),
-            placement::Action::PointFinished => Some(HomeAction::PointFinished),
-            placement::Action::Recovered => Some(HomeAction::Recovered),
-            placement::Action::Migrated => Some(HomeAction::Migrated),
-            placement::Action::NotMigrated(reason) => Some(HomeAction::NotMigrated(reason)),
-            placement::Action::FamilyLost(reason) => Some(HomeAction::FamilyLost(reason)),
-        }));
+        let is_discard_at_guest =
+            |action: &_| matches!(action, HomeAction::Send(Location::Guest(_), HandoffRequest::Discard(_)));
+        translated.extend(actions.into_iter().filter(|action| !is_discard_at_guest(action)));
         translated
     }
 

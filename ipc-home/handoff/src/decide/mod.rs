@@ -7,4 +7,6 @@ mod guest;
 mod home;
 
 pub use guest::{ExitReason, GuestAction, GuestEvent, GuestMachine};
-pub use home::{HomeAction, HomeEvent, HomeMachine};
+pub use home::{HomeEvent, HomeMachine};
+
+pub use crate::placement::HomeAction;

@@ -2,7 +2,7 @@
 
 use transport::Epoch;
 
-use crate::{HandoffReply, HandoffRequest, Location};
+use crate::{HandoffReply, HandoffRequest, Incarnation, Location};
 
 /// An input to the placement state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -11,9 +11,9 @@ pub enum Event {
     MigrationRequested(Location),
     /// A new recovery point is due. This is ignored unless the family is settled.
     PointRequested,
-    /// The epoch of [`Action::RecordEpoch`] has been written to disk.
+    /// The epoch of [`HomeAction::RecordEpoch`] has been written to disk.
     EpochRecorded,
-    /// The epoch of [`Action::RecordEpoch`] could not be written to disk.
+    /// The epoch of [`HomeAction::RecordEpoch`] could not be written to disk.
     EpochNotRecorded,
     /// A location replied. Steps that home performs itself reply as [`Location::Home`].
     Replied(Location, HandoffReply),
@@ -25,13 +25,19 @@ pub enum Event {
     PointRestored,
 }
 
-/// An action that the placement state machine asks its driver to perform.
+/// An action for the home warden to perform. Actions are performed in the order returned. Only
+/// [`HomeMachine`](crate::decide::HomeMachine) dismisses guests and refuses migrations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Action {
+pub enum HomeAction {
     /// Record on disk that all epochs up to this one may be in use, then report [`Event::EpochRecorded`].
     RecordEpoch(Epoch),
-    /// Send a request to a location. The latest request is repeated until it gets a reply or is superseded.
+    /// Send a request to a location. Every request except [`HandoffRequest::Discard`] gets a reply. The latest request is
+    /// repeated until it gets its reply or is superseded.
     Send(Location, HandoffRequest),
+    /// Deactivate this guest warden, and have it discard any bodies of this epoch or an earlier one.
+    DismissGuest(Incarnation, Epoch),
+    /// Reject the latest migration request. A migration that is already in progress is not affected.
+    MigrationRefused(Reason),
     /// The migration succeeded.
     Migrated,
     /// The migration failed, and the family continues at its source.

@@ -55,7 +55,7 @@ mod moving;
 mod points;
 mod recovering;
 
-pub use events::{Action, CallVerdict, Event, PlacementPhase, Reason};
+pub use events::{CallVerdict, Event, HomeAction, PlacementPhase, Reason};
 
 use transport::Epoch;
 
@@ -82,7 +82,7 @@ enum State {
     /// The family is resuming at its source, after an aborted migration or a recovery point.
     Resuming {
         former: Epoch,
-        outcome: Action,
+        outcome: HomeAction,
     },
     Lost,
     /// The family stays lost until this epoch is on disk.
@@ -243,11 +243,11 @@ impl Placement {
     }
 
     /// Handles one event and returns the actions to perform, in order.
-    pub fn step(&mut self, event: Event) -> Vec<Action> {
+    pub fn step(&mut self, event: Event) -> Vec<HomeAction> {
         match (event, self.state) {
             (event, State::Lost | State::Recovering(_)) => self.on_event_after_loss(event),
             (Event::MigrationRequested(to), State::Settled) => self.start_move(to),
-            (Event::MigrationRequested(_), _) => vec![Action::NotMigrated(Reason::AlreadyMigrating)],
+            (Event::MigrationRequested(_), _) => vec![HomeAction::NotMigrated(Reason::AlreadyMigrating)],
             (Event::PointRequested, State::Settled) => self.start_point(),
             (Event::LocationGone(location), _) => self.on_location_gone(location),
             (_, State::Settled) => Vec::new(),
@@ -259,7 +259,7 @@ impl Placement {
                 self.finish_move(outcome)
             }
             (Event::StepTimedOut, State::Resuming { former, .. }) => {
-                vec![Action::Send(self.location, HandoffRequest::Resume { former, epoch: self.epoch })]
+                vec![HomeAction::Send(self.location, HandoffRequest::Resume { former, epoch: self.epoch })]
             }
             (_, State::Resuming { .. }) => Vec::new(),
         }
@@ -271,7 +271,7 @@ impl Placement {
     /// A location is one incarnation of one warden, so any call from the current location comes from the valid body.
     /// That includes calls from an earlier epoch, made before an aborted migration. No location can know a later epoch
     /// than home.
-    pub fn on_call(&mut self, location: Location, epoch: Epoch) -> (CallVerdict, Vec<Action>) {
+    pub fn on_call(&mut self, location: Location, epoch: Epoch) -> (CallVerdict, Vec<HomeAction>) {
         if let State::Migrating(Move { to, step, .. }) = self.state {
             let is_undecided = matches!(step, Step::Starting { from, .. } if from == Some(location));
             if is_undecided || location == to {
@@ -289,14 +289,14 @@ impl Placement {
     }
 
     /// Ends the migration or recovery point in progress with this outcome.
-    fn finish_move(&mut self, outcome: Action) -> Vec<Action> {
+    fn finish_move(&mut self, outcome: HomeAction) -> Vec<HomeAction> {
         self.state = State::Settled;
         vec![outcome]
     }
 
-    fn mark_lost(&mut self, reason: Reason) -> Vec<Action> {
+    fn mark_lost(&mut self, reason: Reason) -> Vec<HomeAction> {
         self.state = State::Lost;
-        vec![Action::FamilyLost(reason)]
+        vec![HomeAction::FamilyLost(reason)]
     }
 }
 

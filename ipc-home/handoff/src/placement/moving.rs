@@ -2,22 +2,22 @@
 
 use transport::Epoch;
 
-use super::{Action, Event, Move, Placement, Reason, State, Step};
+use super::{Event, HomeAction, Move, Placement, Reason, State, Step};
 use crate::{HandoffReply, HandoffRequest, Location};
 
 impl Placement {
-    pub(super) fn start_move(&mut self, to: Location) -> Vec<Action> {
+    pub(super) fn start_move(&mut self, to: Location) -> Vec<HomeAction> {
         if to == self.location {
-            return vec![Action::NotMigrated(Reason::AlreadyThere)];
+            return vec![HomeAction::NotMigrated(Reason::AlreadyThere)];
         }
         let new_epoch = self.issued_epoch_max.next();
         self.state = State::Migrating(Move { to, new_epoch, step: Step::RecordingEpoch });
         // Reserve one epoch for the migration and one for a rollback.
-        vec![Action::RecordEpoch(new_epoch.next())]
+        vec![HomeAction::RecordEpoch(new_epoch.next())]
     }
 
     /// Handles an event during a migration.
-    pub(super) fn on_move_event(&mut self, event: Event, moving: Move) -> Vec<Action> {
+    pub(super) fn on_move_event(&mut self, event: Event, moving: Move) -> Vec<HomeAction> {
         match (event, self.step_request(moving)) {
             (Event::EpochRecorded, _) if moving.step == Step::RecordingEpoch => {
                 self.recorded_epoch_max = moving.new_epoch.next();
@@ -39,7 +39,7 @@ impl Placement {
     }
 
     /// Handles the reply that the current step of a migration waits for.
-    fn on_step_reply(&mut self, moving: Move, location: Location, reply: HandoffReply) -> Vec<Action> {
+    fn on_step_reply(&mut self, moving: Move, location: Location, reply: HandoffReply) -> Vec<HomeAction> {
         match (moving.step, reply) {
             (_, HandoffReply::Failed(request)) => self.roll_back(moving, Reason::Failed(location, request)),
             (Step::Preparing, _) => self.enter_step(moving, Step::Copying),
@@ -55,9 +55,10 @@ impl Placement {
                 self.enter_step(moving, starting)
             }
             (Step::Starting { from, former }, _) => {
-                let mut actions = self.finish_move(Action::Migrated);
+                let mut actions = self.finish_move(HomeAction::Migrated);
                 // Discard the old copy before anything else is done for the family at home.
-                actions.splice(0..0, from.map(|from| Action::Send(from, HandoffRequest::Discard(former))));
+                actions
+                    .splice(0..0, from.map(|from| HomeAction::Send(from, HandoffRequest::Discard(former))));
                 actions
             }
             (Step::RecordingEpoch | Step::Capturing, _) => Vec::new(),
@@ -65,7 +66,7 @@ impl Placement {
     }
 
     /// Handles the exit of a location's warden, unless the family is lost already.
-    pub(super) fn on_location_gone(&mut self, location: Location) -> Vec<Action> {
+    pub(super) fn on_location_gone(&mut self, location: Location) -> Vec<HomeAction> {
         let (reason, is_current) = (Reason::LocationGone(location), location == self.location);
         let State::Migrating(moving) = self.state else {
             return if is_current { self.mark_lost(reason) } else { Vec::new() };
@@ -80,7 +81,7 @@ impl Placement {
             _ if location == moving.to => self.roll_back(moving, reason),
             _ if is_current => {
                 let mut actions = self.mark_lost(reason);
-                actions.push(Action::Send(moving.to, HandoffRequest::Discard(moving.new_epoch)));
+                actions.push(HomeAction::Send(moving.to, HandoffRequest::Discard(moving.new_epoch)));
                 actions
             }
             _ => Vec::new(),
@@ -88,10 +89,12 @@ impl Placement {
     }
 
     /// Advances a migration to this step, and sends the step's request.
-    fn enter_step(&mut self, moving: Move, step: Step) -> Vec<Action> {
+    fn enter_step(&mut self, moving: Move, step: Step) -> Vec<HomeAction> {
         let moving = Move { step, ..moving };
         self.state = State::Migrating(moving);
-        Vec::from_iter(self.step_request(moving).map(|(location, request)| Action::Send(location, request)))
+        Vec::from_iter(
+            self.step_request(moving).map(|(location, request)| HomeAction::Send(location, request)),
+        )
     }
 
     /// Returns the request that this step waits for a reply to, and its recipient.
@@ -111,14 +114,14 @@ impl Placement {
     }
 
     /// Rolls back a migration. The family resumes at its source, in a new epoch if the source has received any request.
-    fn roll_back(&mut self, moving: Move, reason: Reason) -> Vec<Action> {
+    fn roll_back(&mut self, moving: Move, reason: Reason) -> Vec<HomeAction> {
         let Move { to, new_epoch, step } = moving;
-        let discard_destination = Action::Send(to, HandoffRequest::Discard(new_epoch));
+        let discard_destination = HomeAction::Send(to, HandoffRequest::Discard(new_epoch));
         let (location, former) = match step {
-            Step::RecordingEpoch => return self.finish_move(Action::NotMigrated(reason)),
+            Step::RecordingEpoch => return self.finish_move(HomeAction::NotMigrated(reason)),
             Step::Preparing => {
                 self.state = State::Settled;
-                return vec![Action::NotMigrated(reason), discard_destination];
+                return vec![HomeAction::NotMigrated(reason), discard_destination];
             }
             // Without a resume request, a source that is copying would keep copying.
             Step::Copying | Step::Stopping | Step::Capturing | Step::Restoring(_) => {
@@ -128,19 +131,19 @@ impl Placement {
             Step::Starting { from: Some(from), former } => (from, former),
             // Rollback is impossible, so repeat the start request until the family runs or the destination is gone.
             Step::Starting { from: None, .. } => {
-                return vec![Action::Send(to, HandoffRequest::Start(new_epoch))];
+                return vec![HomeAction::Send(to, HandoffRequest::Start(new_epoch))];
             }
         };
-        vec![self.resume_at(location, former, Action::NotMigrated(reason)), discard_destination]
+        vec![self.resume_at(location, former, HomeAction::NotMigrated(reason)), discard_destination]
     }
 
     /// Grants a new epoch to the location that has the family in epoch `former`, and returns the request to resume.
-    pub(super) fn resume_at(&mut self, location: Location, former: Epoch, outcome: Action) -> Action {
+    pub(super) fn resume_at(&mut self, location: Location, former: Epoch, outcome: HomeAction) -> HomeAction {
         let epoch = self.issued_epoch_max.next();
         assert!(epoch <= self.recorded_epoch_max, "epoch {epoch} is not reserved on disk: {self:?}");
         self.issued_epoch_max = epoch;
         (self.location, self.epoch) = (location, epoch);
         self.state = State::Resuming { former, outcome };
-        Action::Send(location, HandoffRequest::Resume { former, epoch })
+        HomeAction::Send(location, HandoffRequest::Resume { former, epoch })
     }
 }

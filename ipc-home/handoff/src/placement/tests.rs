@@ -10,7 +10,7 @@ fn move_until(
     placement: &mut Placement,
     to: Location,
     until: Option<fn(&HandoffRequest) -> bool>,
-) -> Vec<Action> {
+) -> Vec<HomeAction> {
     let mut actions = placement.step(Event::MigrationRequested(to));
     let mut all = Vec::new();
     while !actions.is_empty() {
@@ -18,18 +18,22 @@ fn move_until(
         for action in actions {
             all.push(action);
             match action {
-                Action::RecordEpoch(_) => next.extend(placement.step(Event::EpochRecorded)),
-                Action::Send(_, request) if until.is_some_and(|is_match| is_match(&request)) => return all,
-                Action::Send(location, request) => {
+                HomeAction::RecordEpoch(_) => next.extend(placement.step(Event::EpochRecorded)),
+                HomeAction::Send(_, request) if until.is_some_and(|is_match| is_match(&request)) => {
+                    return all;
+                }
+                HomeAction::Send(location, request) => {
                     if let Some(reply) = reply_to(request) {
                         next.extend(placement.step(Event::Replied(location, reply)));
                     }
                 }
-                Action::Migrated
-                | Action::Recovered
-                | Action::PointFinished
-                | Action::NotMigrated(_)
-                | Action::FamilyLost(_) => {}
+                HomeAction::Migrated
+                | HomeAction::DismissGuest(..)
+                | HomeAction::MigrationRefused(_)
+                | HomeAction::Recovered
+                | HomeAction::PointFinished
+                | HomeAction::NotMigrated(_)
+                | HomeAction::FamilyLost(_) => {}
             }
         }
         actions = next;
@@ -42,7 +46,7 @@ fn migrates_to_two_guests_and_back_home() {
     let mut placement = Placement::at_home(Epoch(0));
     for (to, epoch) in [(B, 1), (C, 2), (Location::Home, 3)] {
         let actions = move_until(&mut placement, to, None);
-        assert_eq!(actions.last(), Some(&Action::Migrated), "{actions:?}");
+        assert_eq!(actions.last(), Some(&HomeAction::Migrated), "{actions:?}");
         assert_eq!((placement.location(), placement.epoch()), (to, Epoch(epoch)));
         assert!(placement.is_settled());
     }
@@ -72,15 +76,18 @@ fn replies_have_no_target_while_frozen_between_guests() {
 #[test]
 fn epoch_is_recorded_first_and_covers_a_rollback() {
     let mut placement = Placement::at_home(Epoch(4));
-    assert_eq!(placement.step(Event::MigrationRequested(B)), [Action::RecordEpoch(Epoch(6))]);
-    assert_eq!(placement.step(Event::EpochRecorded), [Action::Send(B, HandoffRequest::Prepare(Epoch(5)))]);
+    assert_eq!(placement.step(Event::MigrationRequested(B)), [HomeAction::RecordEpoch(Epoch(6))]);
+    assert_eq!(
+        placement.step(Event::EpochRecorded),
+        [HomeAction::Send(B, HandoffRequest::Prepare(Epoch(5)))]
+    );
 }
 
 #[test]
 fn nothing_is_sent_if_recording_fails() {
     let mut placement = Placement::at_home(Epoch(0));
     placement.step(Event::MigrationRequested(B));
-    assert_eq!(placement.step(Event::EpochNotRecorded), [Action::NotMigrated(Reason::EpochNotRecorded)]);
+    assert_eq!(placement.step(Event::EpochNotRecorded), [HomeAction::NotMigrated(Reason::EpochNotRecorded)]);
     assert!(placement.is_settled());
 }
 
@@ -91,9 +98,9 @@ fn timeout_while_preparing_needs_no_rollback() {
     let timed_out = Reason::TimedOut(HandoffRequest::Prepare(Epoch(1)));
     assert_eq!(
         placement.step(Event::StepTimedOut),
-        [Action::NotMigrated(timed_out), Action::Send(B, HandoffRequest::Discard(Epoch(1)))]
+        [HomeAction::NotMigrated(timed_out), HomeAction::Send(B, HandoffRequest::Discard(Epoch(1)))]
     );
-    assert_eq!(move_until(&mut placement, B, None).last(), Some(&Action::Migrated));
+    assert_eq!(move_until(&mut placement, B, None).last(), Some(&HomeAction::Migrated));
 }
 
 #[test]
@@ -103,14 +110,17 @@ fn stopped_source_resumes_in_a_new_epoch() {
     move_until(&mut placement, C, Some(|request| matches!(request, HandoffRequest::Stop(_))));
     let actions = placement.step(Event::StepTimedOut);
     let resume = HandoffRequest::Resume { former: Epoch(1), epoch: Epoch(3) };
-    assert_eq!(actions, [Action::Send(B, resume), Action::Send(C, HandoffRequest::Discard(Epoch(2)))]);
+    assert_eq!(
+        actions,
+        [HomeAction::Send(B, resume), HomeAction::Send(C, HandoffRequest::Discard(Epoch(2)))]
+    );
     // A call made before the stop comes from the valid body, but does not prove that the body has resumed.
     assert_eq!(placement.on_call(B, Epoch(1)), (CallVerdict::Execute, Vec::new()));
     assert_eq!(placement.on_call(B, Epoch(4)).0, CallVerdict::RejectStale);
     let timed_out = Reason::TimedOut(HandoffRequest::Stop(Epoch(1)));
     assert_eq!(
         placement.step(Event::Replied(B, HandoffReply::Running(Epoch(3)))),
-        [Action::NotMigrated(timed_out)]
+        [HomeAction::NotMigrated(timed_out)]
     );
     assert_eq!(placement.on_call(B, Epoch(3)).0, CallVerdict::Execute);
 }
@@ -133,7 +143,7 @@ fn rollback_after_commit_is_possible_only_before_the_family_runs() {
     let mut idle = Placement::at_home(Epoch(0));
     run_until_start(&mut idle);
     let resume = HandoffRequest::Resume { former: Epoch(1), epoch: Epoch(3) };
-    assert_eq!(idle.step(Event::LocationGone(C))[0], Action::Send(B, resume));
+    assert_eq!(idle.step(Event::LocationGone(C))[0], HomeAction::Send(B, resume));
     assert_eq!(idle.on_call(C, Epoch(2)).0, CallVerdict::RejectStale);
 
     let mut active = Placement::at_home(Epoch(0));
@@ -146,12 +156,12 @@ fn rollback_after_commit_is_possible_only_before_the_family_runs() {
         );
     }
     let actions = active.step(Event::Replied(C, HandoffReply::Running(Epoch(2))));
-    assert_eq!(actions, [Action::Send(B, HandoffRequest::Discard(Epoch(1))), Action::Migrated]);
+    assert_eq!(actions, [HomeAction::Send(B, HandoffRequest::Discard(Epoch(1))), HomeAction::Migrated]);
     assert_eq!(
         [B, C].map(|location| active.on_call(location, Epoch(1)).0),
         [CallVerdict::RejectStale, CallVerdict::Execute]
     );
-    assert_eq!(active.step(Event::LocationGone(C)), [Action::FamilyLost(Reason::LocationGone(C))]);
+    assert_eq!(active.step(Event::LocationGone(C)), [HomeAction::FamilyLost(Reason::LocationGone(C))]);
 }
 
 #[test]
@@ -160,8 +170,8 @@ fn start_is_retried_when_the_source_is_gone() {
     move_until(&mut placement, B, None);
     move_until(&mut placement, C, Some(|request| matches!(request, HandoffRequest::Start(_))));
     assert_eq!(placement.step(Event::LocationGone(B)), []);
-    assert_eq!(placement.step(Event::StepTimedOut), [Action::Send(C, HandoffRequest::Start(Epoch(2)))]);
-    assert_eq!(placement.step(Event::Replied(C, HandoffReply::Running(Epoch(2)))), [Action::Migrated]);
+    assert_eq!(placement.step(Event::StepTimedOut), [HomeAction::Send(C, HandoffRequest::Start(Epoch(2)))]);
+    assert_eq!(placement.step(Event::Replied(C, HandoffReply::Running(Epoch(2)))), [HomeAction::Migrated]);
 }
 
 #[test]
@@ -169,15 +179,18 @@ fn rejected_move_requests_change_nothing() {
     let mut placement = Placement::at_home(Epoch(0));
     assert_eq!(
         placement.step(Event::MigrationRequested(Location::Home)),
-        [Action::NotMigrated(Reason::AlreadyThere)]
+        [HomeAction::NotMigrated(Reason::AlreadyThere)]
     );
     placement.step(Event::MigrationRequested(B));
-    assert_eq!(placement.step(Event::MigrationRequested(C)), [Action::NotMigrated(Reason::AlreadyMigrating)]);
+    assert_eq!(
+        placement.step(Event::MigrationRequested(C)),
+        [HomeAction::NotMigrated(Reason::AlreadyMigrating)]
+    );
     placement.step(Event::EpochRecorded);
     assert_eq!(placement.step(Event::LocationGone(C)), []);
     assert!(matches!(
         placement.step(Event::LocationGone(B))[0],
-        Action::NotMigrated(Reason::LocationGone(_))
+        HomeAction::NotMigrated(Reason::LocationGone(_))
     ));
 }
 
@@ -185,7 +198,7 @@ fn rejected_move_requests_change_nothing() {
 fn a_lost_family_stays_lost() {
     let mut placement = Placement::at_home(Epoch(0));
     move_until(&mut placement, B, None);
-    assert_eq!(placement.step(Event::LocationGone(B)), [Action::FamilyLost(Reason::LocationGone(B))]);
+    assert_eq!(placement.step(Event::LocationGone(B)), [HomeAction::FamilyLost(Reason::LocationGone(B))]);
     assert_eq!(placement.on_call(B, Epoch(1)).0, CallVerdict::RejectStale);
-    assert_eq!(placement.step(Event::MigrationRequested(C)), [Action::NotMigrated(Reason::AlreadyLost)]);
+    assert_eq!(placement.step(Event::MigrationRequested(C)), [HomeAction::NotMigrated(Reason::AlreadyLost)]);
 }

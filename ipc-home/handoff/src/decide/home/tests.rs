@@ -1,6 +1,6 @@
 use super::*;
 use crate::fixtures::reply_to;
-use crate::placement::PlacementPhase;
+use crate::placement::{PlacementPhase, Reason};
 
 const A: Incarnation = Incarnation(1);
 const B: Incarnation = Incarnation(2);
