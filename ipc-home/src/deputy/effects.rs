@@ -26,6 +26,8 @@ pub enum Effect {
         message: ToBody,
         /// Raw payload that follows the message in the frame.
         tail: Bytes,
+        /// The possible attachments, which only the first reply to a call can have.
+        attachable: Option<Attachable>,
     },
     /// A process has mapped a file.
     FileMapped {
@@ -45,17 +47,6 @@ pub enum Effect {
     OutOfDescriptors,
     /// This thread has opened a file. The reply to its call follows.
     FileOpened(LocalPid, ProcessFd),
-    /// Like [`Effect::SendToBody`], for the first reply to a call whose result may get attachments.
-    SendWithAttachments {
-        /// The thread that has made the call.
-        tid: LocalPid,
-        /// The reply.
-        message: ToBody,
-        /// The call's outputs.
-        tail: Bytes,
-        /// The possible attachments.
-        attachable: Attachable,
-    },
     /// A call has failed that the guest has already completed. The process waits for
     /// [`Deputy::exit_after_late_failure`](super::Deputy::exit_after_late_failure).
     LateFailure {
@@ -100,6 +91,6 @@ pub enum Effect {
 impl Effect {
     /// Returns the effect that sends a message without a payload to a body thread.
     pub(super) fn message(tid: LocalPid, message: ToBody) -> Effect {
-        Effect::SendToBody { tid, message, tail: Bytes::new() }
+        Effect::SendToBody { tid, message, tail: Bytes::new(), attachable: None }
     }
 }

@@ -9,7 +9,7 @@ use file_cache::DescriptorChange;
 use machine::pid::LocalPid;
 use migration::process::tracee::TraceError;
 
-use super::calls::in_warden;
+use super::calls::in_warden::{self, Answer};
 use super::calls::restart::restart_code_for_signal;
 use super::calls::work::{AuthorizedCall, CLONE_NR, Call, MMAP_NR, MUNMAP_NR, QueuedCall, Work};
 use super::descriptors::{
@@ -352,12 +352,7 @@ impl Deputy {
                 (classify_proc_stats_read(is_member, pid, &call, &outputs).unwrap_or_default(), outputs)
             }
         };
-        calls.reply(
-            &mut self.effects,
-            seq,
-            ToBody::CallResult { seq, result, file, attachments: None },
-            tail.into(),
-        );
+        calls.reply_answer(&mut self.effects, seq, Answer { result, file, outputs: tail });
     }
 }
 

@@ -29,7 +29,6 @@ pub use calls::restart::Starvation;
 pub use calls::{Attachable, CallCounts};
 pub use coverage::{Coverage, Uncovered};
 pub use effects::Effect;
-pub use home_shared::RemoteAccessCount;
 pub use memory::files;
 pub use memory::generations::share_file_generations;
 pub use memory::leases::{FileLeases, OpenForWriting, may_lease};
@@ -138,7 +137,7 @@ impl Deputy {
 
     /// Removes a process that has called exec, which destroyed its shadow threads.
     pub fn remove_process(&mut self, pid: LocalPid) {
-        self.threads.forget_exec(pid);
+        self.threads.executed.remove(&pid);
         self.processes.remove(pid);
         let threads = self.threads.take_where(|thread| thread.pid == pid);
         threads.for_each(|(tid, _)| self.coverage.on_thread_gone(tid));
@@ -162,12 +161,6 @@ impl Deputy {
     /// Returns the PIDs of the family in ascending order.
     pub fn pids(&self) -> impl Iterator<Item = LocalPid> {
         self.processes.pids()
-    }
-
-    /// Returns whether the shadow threads have stopped executing calls because the family is coming home.
-    #[must_use]
-    pub fn is_recalled(&self) -> bool {
-        self.threads.is_recalled()
     }
 
     /// Returns whether every process of the family has exited or been removed.
@@ -207,7 +200,7 @@ impl Deputy {
                 let (tail, key) =
                     process.and_then(|process| process.read_chunk(&chunk, key)).unwrap_or_default();
                 let message = ToBody::FileChunk(chunk, key);
-                return self.effects.push_back(Effect::SendToBody { tid, message, tail });
+                return self.effects.push_back(Effect::SendToBody { tid, message, tail, attachable: None });
             }
             FromBody::ConfirmChanges => {
                 return self.effects.push_back(Effect::message(tid, ToBody::ChangesReceived));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 
+use ipc_messages::control::HomeSharedUsage;
 use machine::pid::LocalPid;
 use machine::sys::kcmp;
 use migration::leave::unused::DeferredUnmaps;
@@ -12,7 +13,7 @@ use migration::travel::image::{ProcessImage, SignalAction};
 use migration::travel::pages::PAGE;
 
 use super::calls::in_warden::WardenExecutor;
-use super::home_shared::{HomeSharedRanges, RemoteAccessCount};
+use super::home_shared::HomeSharedRanges;
 use super::policy::Policy;
 use super::ptrace::DeputyMemory;
 use super::signals::actions::SignalActions;
@@ -158,7 +159,7 @@ impl Processes {
     /// Returns a row for each process and each object that is home-shared in it now, with the totals since the process
     /// became a deputy or mapped the object. Beyond a limit, rows are dropped, first those without accesses.
     #[must_use]
-    pub fn remote_access_counts(&self) -> Vec<RemoteAccessCount> {
+    pub fn remote_access_counts(&self) -> Vec<HomeSharedUsage> {
         let mut rows: Vec<_> =
             self.iter().flat_map(|process| process.home_shared.counts(process.pid)).collect();
         if rows.len() > COUNT_ROWS_MAX {

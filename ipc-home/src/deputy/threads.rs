@@ -99,9 +99,9 @@ pub struct Threads {
     /// A thread is taken out while its state changes, so that the others can be reached too.
     by_tid: HashMap<LocalPid, Thread>,
     /// New tasks whose first stop was reported before their parent's clone event.
-    stopped_before_clone_event: HashSet<LocalPid>,
+    pub(super) stopped_before_clone_event: HashSet<LocalPid>,
     /// The processes that have called exec and have not been removed yet. The warden handles their stops.
-    executed: HashSet<LocalPid>,
+    pub(super) executed: HashSet<LocalPid>,
     /// The family is coming home, so no more calls are executed.
     is_recalled: bool,
     /// The `siginfo_t` of each signal that has arrived since the family started to come home, by thread.
@@ -152,30 +152,9 @@ impl Threads {
         self.iter_mut().filter(move |thread| thread.pid == pid)
     }
 
-    /// Records the first stop of a task that is not known yet.
-    pub(super) fn note_early_stop(&mut self, tid: LocalPid) {
-        self.stopped_before_clone_event.insert(tid);
-    }
-
-    /// Forgets the [early stop](Threads::note_early_stop) of a task, and returns whether there was one.
-    pub(super) fn take_early_stop(&mut self, tid: LocalPid) -> bool {
-        self.stopped_before_clone_event.remove(&tid)
-    }
-
-    pub(super) fn note_exec(&mut self, pid: LocalPid) {
-        self.executed.insert(pid);
-    }
-
-    pub(super) fn forget_exec(&mut self, pid: LocalPid) {
-        self.executed.remove(&pid);
-    }
-
-    /// Returns the processes that have called exec and have not been removed yet.
-    pub(super) fn executed(&self) -> &HashSet<LocalPid> {
-        &self.executed
-    }
-
-    pub(super) fn is_recalled(&self) -> bool {
+    /// Returns whether the shadow threads have stopped executing calls because the family is coming home.
+    #[must_use]
+    pub fn is_recalled(&self) -> bool {
         self.is_recalled
     }
 

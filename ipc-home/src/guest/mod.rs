@@ -157,7 +157,7 @@ impl GuestFamily {
             is_exiting: false,
             is_reported_killed: false,
         };
-        self.bodies.uplink.request(Effect::WatchSeccomp { pid, listener: Rc::clone(&process.listener) });
+        self.bodies.uplink.request(Effect::WatchSeccomp(Rc::clone(&process.listener)));
         self.bodies.uplink.request(Effect::WatchUffd { pid, uffd_events: Arc::clone(&process.uffd_events) });
         self.bodies.processes.insert(pid, process);
         for thread in body.threads {

@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use tempfile::TempPath;
+
 /// Writes a small file atomically, so that readers see either the old or the new content.
 ///
 /// # Errors
@@ -18,7 +20,8 @@ pub(super) fn write_atomically(path: &Path, text: impl AsRef<[u8]>) -> io::Resul
 /// An advisory lock among the wardens of a node, whose file exists only while it is held. Two can hold it if they race
 /// with its release.
 pub(crate) struct TransientLock {
-    path: PathBuf,
+    /// Removed before the file is unlocked. A file that remains is not locked, and so has no effect.
+    _path: TempPath,
     _file: File,
 }
 
@@ -26,14 +29,8 @@ impl TransientLock {
     /// Returns `None` if another warden holds the lock.
     pub(crate) fn try_take(path: PathBuf) -> io::Result<Option<TransientLock>> {
         let file = File::create(&path)?;
-        Ok(file.try_lock().is_ok().then(|| TransientLock { path, _file: file }))
-    }
-}
-
-impl Drop for TransientLock {
-    fn drop(&mut self) {
-        // A file that remains is not locked, and so has no effect.
-        let _ = std::fs::remove_file(&self.path);
+        let Ok(()) = file.try_lock() else { return Ok(None) };
+        Ok(Some(TransientLock { _path: TempPath::try_from_path(path)?, _file: file }))
     }
 }
 

@@ -20,7 +20,7 @@ use transport::{Epoch, KeyHash};
 
 use super::bulk::TransferStats;
 use super::memory::{BarrierAck, PageFetchReply, PageFetchRequest};
-use super::messages::{ToGuest, ToHome};
+use super::messages::{PrepareRequest, ToGuest, ToHome};
 
 fn family() -> FamilyImage {
     let thread = ThreadImage {
@@ -103,14 +103,14 @@ fn fuzz_migration_messages() {
         let pages = ([10, 0, 0, 2], 7750).into();
         let sent = TransferStats { raw_bytes: 3, wire_bytes: 2, rounds: 1, remainder_ms: 4, dirty_rate: 5 };
         let to_guest = [
-            ToGuest::Prepare {
+            ToGuest::Prepare(PrepareRequest {
                 epoch,
                 reserved_region,
                 transfer: 1,
                 pages_from: Some(KeyHash([1; 32])),
                 lease,
                 is_point: true,
-            },
+            }),
             ToGuest::Accept {
                 epoch,
                 digest,

@@ -59,25 +59,29 @@ use transport::{Epoch, KeyHash};
 use super::bulk::{ProgressSnapshot, TransferStats};
 use super::parts::MessagePart;
 
+/// The parameters of [`ToGuest::Prepare`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct PrepareRequest {
+    /// The epoch that starts if the migration commits.
+    pub(super) epoch: Epoch,
+    /// The address range that homing reserves in every process.
+    pub(super) reserved_region: ReservedRegion,
+    /// Transfer ID, included in every memory frame.
+    pub(super) transfer: u64,
+    /// Key of the guest warden that sends the pages, or `None` if home sends them.
+    pub(super) pages_from: Option<KeyHash>,
+    /// How long the family may live without contact with home.
+    pub(super) lease: Duration,
+    /// Whether home keeps this transfer as a recovery point, whose unchanged pages the next one can omit.
+    pub(super) is_point: bool,
+}
+
 /// A control message from the home warden to a guest warden.
 #[derive(Clone, Debug, Serialize, Deserialize, IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 pub(super) enum ToGuest {
     /// Prepare to receive the family.
-    Prepare {
-        /// The epoch that starts if the migration commits.
-        epoch: Epoch,
-        /// The address range that homing reserves in every process.
-        reserved_region: ReservedRegion,
-        /// Transfer ID, included in every memory frame.
-        transfer: u64,
-        /// Key of the guest warden that sends the pages, or `None` if home sends them.
-        pages_from: Option<KeyHash>,
-        /// How long the family may live without contact with home.
-        lease: Duration,
-        /// Whether home keeps this transfer as a recovery point, whose unchanged pages the next one can omit.
-        is_point: bool,
-    },
+    Prepare(PrepareRequest),
     /// Complete the bodies from this image, which holds all state except memory.
     Accept {
         /// The epoch of the family's new stay on this guest, as announced by `Prepare`.

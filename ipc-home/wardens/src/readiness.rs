@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 /// Fails if the descriptor cannot be duplicated or registered.
 pub(super) fn watch_readable(
     descriptor: &OwnedFd,
-    ready: impl FnMut(&OwnedFd) -> DrainState + 'static,
+    ready: impl FnMut(&OwnedFd) -> InputState + 'static,
 ) -> io::Result<JoinHandle<()>> {
     watch_with_backpressure(descriptor, async || {}, ready)
 }
@@ -23,7 +23,7 @@ pub(super) fn watch_signals(signalfd: &OwnedFd, notify: impl Fn() + 'static) -> 
     watch_readable(signalfd, move |fd| {
         machine::sys::signal::drain_signalfd(fd.as_fd());
         notify();
-        DrainState::Drained
+        InputState::Empty
     })
 }
 
@@ -35,38 +35,27 @@ pub(super) fn watch_signals(signalfd: &OwnedFd, notify: impl Fn() + 'static) -> 
 pub(super) fn watch_with_backpressure(
     descriptor: &OwnedFd,
     wait_for_space: impl AsyncFn() + 'static,
-    mut ready: impl FnMut(&OwnedFd) -> DrainState + 'static,
+    mut ready: impl FnMut(&OwnedFd) -> InputState + 'static,
 ) -> io::Result<JoinHandle<()>> {
     let watched = machine::sys::readiness::register_readable(descriptor.try_clone()?)?;
     Ok(tokio::task::spawn_local(async move {
         while let Ok(mut guard) = watched.readable().await {
             wait_for_space().await;
             match ready(guard.get_inner()) {
-                DrainState::Drained => guard.clear_ready(),
-                DrainState::DataLeft => {}
-                DrainState::Closed => return,
+                InputState::Empty => guard.clear_ready(),
+                InputState::Readable => {}
+                InputState::Closed => return,
             }
         }
     }))
 }
 
-/// The state of a descriptor after it has been read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum DrainState {
-    /// No data is left.
-    Drained,
-    /// Data is left unread, because the reader has no buffer space for it yet.
-    DataLeft,
-    /// The descriptor will never be readable again.
-    Closed,
-}
-
-/// The result of polling a descriptor for input.
+/// The state of a descriptor's input, after it has been polled or read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum InputState {
     /// Data is available.
     Readable,
-    /// The peer has closed, and no data is left.
+    /// No data is left, and the descriptor will never be readable again.
     Closed,
     /// No data is available yet.
     Empty,

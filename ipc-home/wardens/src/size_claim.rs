@@ -4,17 +4,20 @@ use std::fs::{self, File};
 use std::io;
 use std::path::PathBuf;
 
+use tempfile::TempPath;
+
 /// A sparse file with the claimed size. It counts while it is locked, and so not after a warden's death.
 #[derive(Debug)]
 pub(crate) struct SizeClaim {
-    path: PathBuf,
+    /// Removed before the file is unlocked. A file that remains does not count.
+    path: TempPath,
     file: File,
 }
 
 impl SizeClaim {
     /// Creates an empty claim. The extension of `path` names the resource.
     pub(crate) fn create(path: PathBuf) -> io::Result<SizeClaim> {
-        let claim = SizeClaim { file: File::create(&path)?, path };
+        let claim = SizeClaim { file: File::create(&path)?, path: TempPath::try_from_path(path)? };
         claim.file.lock()?;
         Ok(claim)
     }
@@ -26,13 +29,6 @@ impl SizeClaim {
         let files = paths.filter(|path| path.extension() == self.path.extension()).flat_map(File::open);
         let held = files.filter(|file| file.try_lock_shared().is_err()).flat_map(|file| file.metadata());
         Ok(held.map(|file| file.len()).fold(0, u64::saturating_add))
-    }
-}
-
-impl Drop for SizeClaim {
-    fn drop(&mut self) {
-        // A file that remains does not count.
-        let _ = fs::remove_file(&self.path);
     }
 }
 

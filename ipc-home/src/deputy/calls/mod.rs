@@ -83,8 +83,9 @@ impl ThreadCalls {
         match self.replies.on_call(seq, is_in_progress) {
             CallStatus::New => return true,
             CallStatus::InProgress => {}
-            CallStatus::Answered((message, tail)) => {
-                effects.push_back(Effect::SendToBody { tid, message: message.clone(), tail: tail.clone() });
+            CallStatus::Answered(reply) => {
+                let (message, tail) = reply.clone();
+                effects.push_back(Effect::SendToBody { tid, message, tail, attachable: None });
             }
             CallStatus::Stale => tracing::warn!(%tid, seq, "ignoring a call with a stale sequence number"),
         }
@@ -176,21 +177,16 @@ impl ThreadCalls {
     /// Sends the cached reply to a call again. Returns false if there is none.
     pub(super) fn resend_reply(&self, effects: &mut Effects, seq: u64) -> bool {
         let Some((message, tail)) = self.replies.get(seq).cloned() else { return false };
-        effects.push_back(Effect::SendToBody { tid: self.tid, message, tail });
+        effects.push_back(Effect::SendToBody { tid: self.tid, message, tail, attachable: None });
         true
     }
 
     /// Replies with the return value of a call that has no output buffers.
     pub(super) fn reply_result(&mut self, effects: &mut Effects, seq: u64, result: i64) {
-        self.reply(
-            effects,
-            seq,
-            ToBody::CallResult { seq, result, file: FileClass::Other, attachments: None },
-            Bytes::new(),
-        );
+        self.reply_answer(effects, seq, Answer { result, file: FileClass::Other, outputs: Vec::new() });
     }
 
-    /// Replies with the outcome of a call that the warden has executed.
+    /// Replies with the return value and the output buffers of a call.
     pub(super) fn reply_answer(&mut self, effects: &mut Effects, seq: u64, answer: Answer) {
         let Answer { result, file, outputs } = answer;
         self.reply(effects, seq, ToBody::CallResult { seq, result, file, attachments: None }, outputs.into());
@@ -250,13 +246,9 @@ impl ThreadCalls {
             self.deferrals = Deferrals::default();
         }
         self.replies.store(seq, (message.clone(), tail.clone()));
-        let tid = self.tid;
-        effects.push_back(match self.attachable.take_if(|(call, _)| *call == seq) {
-            Some((_, attachable)) if attachable != Attachable::default() => {
-                Effect::SendWithAttachments { tid, message, tail, attachable }
-            }
-            _ => Effect::SendToBody { tid, message, tail },
-        });
+        let attachable = self.attachable.take_if(|(call, _)| *call == seq).map(|(_, attachable)| attachable);
+        let attachable = attachable.filter(|attachable| *attachable != Attachable::default());
+        effects.push_back(Effect::SendToBody { tid: self.tid, message, tail, attachable });
     }
 
     /// Records that system call `nr` has started, or a remote access if that is `None`.
@@ -287,7 +279,8 @@ mod tests {
         assert!(!calls.register_call(&mut effects, 2, false) && calls.resend_reply(&mut effects, 2));
         calls.set_wants(3, &read, Some(Want::Snapshot(4)));
         calls.reply_result(&mut effects, 3, 1);
-        let attaches = effects.iter().map(|effect| matches!(effect, Effect::SendWithAttachments { .. }));
+        let attaches =
+            effects.iter().map(|effect| matches!(effect, Effect::SendToBody { attachable: Some(_), .. }));
         assert_eq!(attaches.collect::<Vec<_>>(), [false, true, false, false, false]);
     }
 

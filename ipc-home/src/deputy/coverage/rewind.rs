@@ -28,7 +28,7 @@ impl Deputy {
                 && thread.signals.unacked().next().is_none()
                 && self.can_continue_after(thread, u64::MAX)
         };
-        self.threads.executed().is_empty() && self.threads.iter().all(is_ready)
+        self.threads.executed.is_empty() && self.threads.iter().all(is_ready)
     }
 
     /// Returns whether home has handled every message that the bodies have sent before this image was captured.

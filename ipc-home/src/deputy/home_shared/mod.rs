@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 
+use ipc_messages::control::HomeSharedUsage;
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine};
 use migration::travel::image::{Backing, Layout};
@@ -17,19 +18,6 @@ use migration::travel::shared;
 use rangemap::RangeMap;
 
 use super::policy::Policy;
-
-/// The use that one process has made of one shared memory object that stays at home.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RemoteAccessCount {
-    /// The process.
-    pub pid: LocalPid,
-    /// ID of the shared memory object (see [`migration::travel::shared`]).
-    pub memory: u64,
-    /// Number of remote accesses and futex calls.
-    pub accesses: u64,
-    /// Approximate size of their messages.
-    pub bytes: u64,
-}
 
 /// The home-shared mappings of one deputy.
 #[derive(Debug, Default)]
@@ -115,10 +103,10 @@ impl HomeSharedRanges {
     }
 
     /// Returns a row for each object that is mapped.
-    pub(super) fn counts(&self, pid: LocalPid) -> impl Iterator<Item = RemoteAccessCount> {
+    pub(super) fn counts(&self, pid: LocalPid) -> impl Iterator<Item = HomeSharedUsage> {
         self.mapped_objects().into_iter().map(move |memory| {
             let (accesses, bytes) = self.counts.get(&memory).copied().unwrap_or_default();
-            RemoteAccessCount { pid, memory, accesses, bytes }
+            HomeSharedUsage { pid: pid.get(), memory, accesses, bytes }
         })
     }
 }

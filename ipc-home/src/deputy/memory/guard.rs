@@ -141,7 +141,7 @@ impl FileOpenGuard {
     ) -> bool {
         let mut queue = self.state.blocked_opens.lock();
         for WaitingOpen { request, .. } in queue.waiting.extract_if(.., |open| ends(&open.request)) {
-            if must_fail(&request) { self.state.deny_open(&request) } else { self.state.allow_open(&request) }
+            self.state.answer_open(&request, !must_fail(&request));
         }
         queue.has_waiters()
     }
@@ -174,11 +174,11 @@ impl OpenGuardState {
 
     fn on_open<R: BlockOpenRule>(&self, request: BlockedOpen, user: u32, rule: &mut R) {
         if request.pid == LocalPid::own() || !rule.should_block(&request) {
-            return self.allow_open(&request);
+            return self.answer_open(&request, true);
         }
         let is_own = real_uid(request.pid).is_ok_and(|opener| opener == user);
         if !is_own && !rule.may_others_recall() {
-            return self.deny_open(&request);
+            return self.answer_open(&request, false);
         }
         let tracer = open_denial::root_tracer(request.pid);
         let mut queue = self.blocked_opens.lock();
@@ -202,11 +202,7 @@ impl OpenGuardState {
         let next = queue.waiting.iter().filter_map(|open| open.deadline).min();
         drop(queue);
         for WaitingOpen { request, .. } in overdue {
-            if rule.allow_after_timeout(&request) {
-                self.allow_open(&request)
-            } else {
-                self.deny_open(&request)
-            }
+            self.answer_open(&request, rule.allow_after_timeout(&request));
         }
         next.map(|due| due - now)
     }
@@ -222,19 +218,15 @@ impl OpenGuardState {
         let is_denied =
             |open: &mut WaitingOpen| tracer_and_opener(open).is_some_and(|pair| traced.contains(&pair));
         for open in self.blocked_opens.lock().waiting.extract_if(.., is_denied) {
-            self.deny_open(&open.request);
+            self.answer_open(&open.request, false);
         }
         next_check
     }
 
-    fn allow_open(&self, request: &BlockedOpen) {
+    fn answer_open(&self, request: &BlockedOpen, is_allowed: bool) {
+        let answer = if is_allowed { fanotify::allow_open } else { fanotify::deny_open };
         // This fails only if the process has exited, and then it needs no response.
-        let _ = fanotify::allow_open(self.fanotify.as_fd(), request);
-    }
-
-    fn deny_open(&self, request: &BlockedOpen) {
-        // As in `allow_open`, a failure means that the process has exited.
-        let _ = fanotify::deny_open(self.fanotify.as_fd(), request);
+        let _ = answer(self.fanotify.as_fd(), request);
     }
 }
 

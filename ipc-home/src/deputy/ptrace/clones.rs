@@ -37,7 +37,7 @@ impl Threads {
             child.shadow.slot = process.memory.slots.allocate().unwrap_or(u32::MAX);
             child.shadow.is_slot_mapped = false;
         }
-        if self.take_early_stop(tid) {
+        if self.stopped_before_clone_event.remove(&tid) {
             child.shadow.state = ShadowState::Parked(Running::attached(tid).stopped());
         }
         self.insert(child);

@@ -25,12 +25,12 @@ impl Deputy {
         if event.is_terminated() {
             return self.on_task_exit(tid, event);
         }
-        if self.threads.executed().contains(&tid) {
+        if self.threads.executed.contains(&tid) {
             return self.effects.push_back(Effect::StopAfterExec { pid: tid, event });
         }
         let Some(mut thread) = self.threads.take(tid) else {
             if matches!(event, Event::Stop(_)) {
-                self.threads.note_early_stop(tid);
+                self.threads.stopped_before_clone_event.insert(tid);
             }
             return;
         };

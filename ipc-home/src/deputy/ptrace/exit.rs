@@ -54,8 +54,8 @@ impl Deputy {
     /// Handles the exit of a shadow thread.
     pub(super) fn on_task_exit(&mut self, tid: LocalPid, event: Event) {
         tracing::debug!(%tid, ?event, "a shadow thread exited");
-        self.threads.take_early_stop(tid);
-        self.threads.forget_exec(tid);
+        self.threads.stopped_before_clone_event.remove(&tid);
+        self.threads.executed.remove(&tid);
         // The kernel reports the leader's exit last, so that event marks the exit of the process.
         let is_process = self.processes.remove(tid).is_some();
         if !is_process && !self.threads.contains(tid) {

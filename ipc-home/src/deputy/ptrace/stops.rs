@@ -177,7 +177,7 @@ impl Thread {
     /// Handles an exec. Whichever thread called it, the surviving thread has the leader's ID, and the leader's work is
     /// abandoned.
     pub(super) fn on_exec(&self, cx: &mut StopContext<'_>, task: Stopped) -> ShadowState {
-        cx.threads.note_exec(self.pid);
+        cx.threads.executed.insert(self.pid);
         cx.effects.push_back(Effect::Exec { pid: self.pid, task });
         ShadowState::Lost
     }

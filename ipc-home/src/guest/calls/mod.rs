@@ -138,7 +138,8 @@ impl GuestFamily {
         let bodies = &mut self.bodies;
         match verdict {
             Verdict::Redispatch => {
-                match self.handlers.first_verdict(|handler| handler.on_call(bodies, &mut call)) {
+                let verdict = self.handlers.all().find_map(|handler| handler.on_call(bodies, &mut call));
+                match verdict {
                     Some(verdict) => self.apply_verdict(task, call, verdict),
                     None => self.forward(task, call),
                 }
@@ -224,7 +225,7 @@ impl GuestFamily {
             let reply = Reply::without_outputs(call.restart_code);
             return self.complete_call(task, PendingCall { wait_state: forwarded, ..call }, reply);
         }
-        let verdict = self.handlers.first_verdict(|handler| handler.before_forward(bodies, &call, &image));
+        let verdict = self.handlers.all().find_map(|handler| handler.before_forward(bodies, &call, &image));
         if let Some(verdict) = verdict {
             return self.apply_verdict(task, call, verdict);
         }

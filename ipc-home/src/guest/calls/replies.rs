@@ -97,7 +97,7 @@ impl GuestFamily {
         reply: Reply<'_>,
     ) -> NextState {
         let bodies = &mut self.bodies;
-        let verdict = self.handlers.first_verdict(|handler| handler.on_reply(bodies, &mut call, reply));
+        let verdict = self.handlers.all().find_map(|handler| handler.on_reply(bodies, &mut call, reply));
         if let Some(verdict) = verdict {
             return self.apply_verdict(task, call, verdict);
         }

@@ -63,14 +63,6 @@ register! {
 }
 
 impl Handlers {
-    /// Asks the handlers in turn until one returns a verdict.
-    pub(crate) fn first_verdict(
-        &mut self,
-        ask: impl FnMut(&mut dyn Handler) -> Option<Verdict>,
-    ) -> Option<Verdict> {
-        self.all().find_map(ask)
-    }
-
     /// Reports an event of thread `tid` to all handlers.
     pub(crate) fn observe(&mut self, bodies: &mut Bodies, tid: HomePid, event: FamilyEvent<'_>) {
         self.all().for_each(|handler| handler.observe(bodies, tid, event));

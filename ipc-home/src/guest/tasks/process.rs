@@ -63,12 +63,6 @@ pub struct BodyProcess {
 }
 
 impl BodyProcess {
-    /// Returns the ranges of the shared memory that stays at home, in order. Adjacent mappings form one range.
-    #[must_use]
-    pub fn home_shared_ranges(&self) -> Vec<Range<u64>> {
-        self.home_mappings.home_shared.iter().cloned().collect()
-    }
-
     /// Returns whether the process has any shared memory that stays at home.
     pub(crate) fn has_home_shared(&self) -> bool {
         !self.home_mappings.home_shared.is_empty()
@@ -131,7 +125,7 @@ impl BodyProcess {
             reserved: reserved_region.range(),
             special: self.special_vmas.clone(),
             shared: self.shared.clone(),
-            home_shared: self.home_shared_ranges(),
+            home_shared: self.home_mappings.home_shared.iter().cloned().collect(),
         }
     }
 }

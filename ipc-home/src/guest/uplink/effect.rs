@@ -30,13 +30,8 @@ pub enum Effect {
         /// Raw payload that follows the message in the frame.
         tail: Bytes,
     },
-    /// Start reading seccomp notifications from this listener.
-    WatchSeccomp {
-        /// The process that the listener was created for. Its descendants use it too.
-        pid: HomePid,
-        /// The seccomp listener.
-        listener: Rc<OwnedFd>,
-    },
+    /// Start reading seccomp notifications from the listener of a process, which its descendants use too.
+    WatchSeccomp(Rc<OwnedFd>),
     /// Start reading the userfaultfd events of a process.
     WatchUffd {
         /// The process whose page faults are to be served.

@@ -38,14 +38,13 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use bytes::Bytes;
-use file_cache::{Answer, Budget, Mode, Update, Want};
+use file_cache::{Answer, Budget, Mode, Output, Update, Want};
 use machine::pid::HomePid;
 use migration::process::deadline::is_interruption;
 use transport::KeyHash;
 
 use self::log::DeferredLog;
 use self::statistics::CallStatistics;
-use self::table::TableOutput;
 use crate::channels::Channels;
 use crate::channels::protocol::ChannelId;
 use crate::protocol::{FromBody, ToBody};
@@ -148,16 +147,24 @@ impl Uplink {
     }
 
     fn log_changes(&mut self) {
-        while let Some(output) = self.descriptors.next_output() {
+        while let Some(output) = self.descriptors.cache.next_output() {
             match output {
-                TableOutput::Effect(effect) => self.log.outbox.push(effect),
-                TableOutput::Request(tid, request) => self.log_message(tid, request),
-                TableOutput::Change(pid, change) => {
-                    self.log_message(pid, change);
-                    self.log.on_change_sent(pid, self.descriptors.cache.has_other_threads(pid));
-                }
+                // Without requests home soon withdraws all promises, which frees their memory.
+                Output::Lookup(_) if self.descriptors.is_memory_short() || !self.descriptors.has_room() => {}
+                Output::Lookup(lookup) => self.log.outbox.push(Effect::LookUpFile(lookup)),
+                Output::Release(files) => self.log.outbox.push(Effect::ReleaseFiles(files)),
+                Output::ReadAhead(tid, chunk) => self.descriptors.read_ahead.wanted.push_back((tid, chunk)),
+                Output::RenewContact(tid, number) => self.log_message(tid, FromBody::RenewContact(number)),
+                Output::Open(pid, open) => self.log_change(pid, FromBody::LocalOpen(open)),
+                Output::Change(pid, change) => self.log_change(pid, FromBody::DescriptorChange(change)),
             }
         }
+    }
+
+    /// Logs a change to the descriptors of a process.
+    fn log_change(&mut self, pid: HomePid, change: FromBody) {
+        self.log_message(pid, change);
+        self.log.on_change_sent(pid, self.descriptors.cache.has_other_threads(pid));
     }
 
     fn log_message(&mut self, tid: HomePid, message: FromBody) {
@@ -336,7 +343,9 @@ impl Uplink {
     /// Returns the next message for home or request to the warden. Chunks of files come from `store` if it has them.
     pub(crate) fn pop(&mut self, store: Option<&FamilyStore>) -> Option<Effect> {
         self.log_changes();
-        while let Some((tid, request)) = self.descriptors.next_chunk_request(store) {
+        while let Some((tid, request)) =
+            self.descriptors.read_ahead.next_request(&mut self.descriptors.cache, store)
+        {
             self.send(tid, request);
         }
         self.log_batches();

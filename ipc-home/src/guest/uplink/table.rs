@@ -9,9 +9,7 @@
 
 use std::time::{Duration, Instant};
 
-use file_cache::{
-    Answer, Budget, Cache, Call, Claim, DescriptorChange, Mode, Output, Update, Want, WriteLogs,
-};
+use file_cache::{Answer, Budget, Cache, Call, Claim, DescriptorChange, Mode, Update, Want, WriteLogs};
 use foldhash::HashSet;
 use machine::pid::HomePid;
 use machine::procfs;
@@ -20,13 +18,11 @@ use syscalls::abi::low_i32;
 use transport::KeyHash;
 
 use super::counters::DescriptorCounters;
-use super::effect::Effect;
 use super::read_ahead::ReadAhead;
 use crate::channels::Channels;
 use crate::channels::protocol::ChannelId;
 use crate::guest::tasks::clone::is_thread;
 use crate::protocol::{Attachments, FromBody, ToBody, is_plain_open};
-use crate::store::FamilyStore;
 use crate::syscall::descriptors::DescriptorEffect;
 
 /// Follows every call that duplicates, replaces or closes a descriptor, and every clone, `execve` and exit.
@@ -38,7 +34,7 @@ pub(crate) struct FdTable {
     pub(super) writes: WriteLogs,
     pub(crate) channels: Channels,
     pub(super) counters: DescriptorCounters,
-    read_ahead: ReadAhead,
+    pub(super) read_ahead: ReadAhead,
     /// The processes for which the guest has answered a `dup2` that home may not have executed yet.
     replacing_pids: HashSet<HomePid>,
     /// When the guest's free memory was last checked, and whether it was short.
@@ -46,16 +42,6 @@ pub(crate) struct FdTable {
     /// The budget and the user for which the cache's memory counts.
     pub(super) budget: Option<(Budget, u32)>,
     claim: Option<Claim>,
-}
-
-/// Something that the table needs to send.
-#[derive(Debug)]
-pub(super) enum TableOutput {
-    /// A change to the descriptors of this process.
-    Change(HomePid, FromBody),
-    /// A request for the stream of this thread.
-    Request(HomePid, FromBody),
-    Effect(Effect),
 }
 
 /// A system call of a body thread.
@@ -332,30 +318,6 @@ impl FdTable {
         }
     }
 
-    pub(super) fn next_output(&mut self) -> Option<TableOutput> {
-        loop {
-            return Some(match self.cache.next_output()? {
-                // Without requests home soon withdraws all promises, which frees their memory.
-                Output::Lookup(_) if self.is_memory_short() || !self.has_room() => continue,
-                Output::ReadAhead(tid, chunk) => {
-                    self.read_ahead.wanted.push_back((tid, chunk));
-                    continue;
-                }
-                Output::Lookup(lookup) => TableOutput::Effect(Effect::LookUpFile(lookup)),
-                Output::Release(files) => TableOutput::Effect(Effect::ReleaseFiles(files)),
-                Output::RenewContact(tid, number) => {
-                    TableOutput::Request(tid, FromBody::RenewContact(number))
-                }
-                Output::Open(pid, open) => TableOutput::Change(pid, FromBody::LocalOpen(open)),
-                Output::Change(pid, change) => TableOutput::Change(pid, FromBody::DescriptorChange(change)),
-            });
-        }
-    }
-
-    pub(super) fn next_chunk_request(&mut self, store: Option<&FamilyStore>) -> Option<(HomePid, FromBody)> {
-        self.read_ahead.next_request(&mut self.cache, store)
-    }
-
     pub(super) fn on_file_updates(&mut self, updates: Vec<Update>) {
         for update in updates {
             if self.has_room() { self.cache.apply(update) } else { self.cache.discard(update) }
@@ -366,13 +328,13 @@ impl FdTable {
     }
 
     /// Returns whether the node's budget has room for the cache with one more update or snapshot.
-    fn has_room(&mut self) -> bool {
+    pub(super) fn has_room(&mut self) -> bool {
         let Some((budget, uid)) = &self.budget else { return true };
         self.claim = self.claim.take().or_else(|| budget.claim(*uid).ok());
         self.claim.as_mut().is_some_and(|claim| claim.grow_to(self.cache.memory_bytes() + NEXT_PROMISE_BYTES))
     }
 
-    fn is_memory_short(&mut self) -> bool {
+    pub(super) fn is_memory_short(&mut self) -> bool {
         self.memory_check.take_if(|(checked_at, _)| checked_at.elapsed() > MEMORY_CHECK_INTERVAL);
         self.memory_check.get_or_insert_with(|| (Instant::now(), procfs::is_memory_short())).1
     }

@@ -25,6 +25,20 @@ pub(crate) struct Segment {
 
 /// Reads an array of `count` iovecs.
 pub(crate) fn read(memory: &impl Memory, addr: RemoteAddr, count: u64) -> Result<Vec<Segment>, GatherError> {
+    let segments = decode(memory, addr, count)?;
+    // The kernel validates all entries before it transfers anything.
+    match segments.iter().find(|segment| is_beyond_user_space(segment.addr, segment.len)) {
+        Some(segment) => Err(MemFault { addr: segment.addr }.into()),
+        None => Ok(segments),
+    }
+}
+
+/// Like [`read`], but does not check the addresses of the segments.
+pub(crate) fn decode(
+    memory: &impl Memory,
+    addr: RemoteAddr,
+    count: u64,
+) -> Result<Vec<Segment>, GatherError> {
     if count > IOVECS_MAX {
         return Err(GatherError::BadLength);
     }
@@ -38,11 +52,7 @@ pub(crate) fn read(memory: &impl Memory, addr: RemoteAddr, count: u64) -> Result
     if segments.iter().any(|segment| i64::try_from(segment.len).is_err()) {
         return Err(GatherError::BadLength);
     }
-    // The kernel validates all entries before it transfers anything.
-    match segments.iter().find(|segment| is_beyond_user_space(segment.addr, segment.len)) {
-        Some(segment) => Err(MemFault { addr: segment.addr }.into()),
-        None => Ok(segments),
-    }
+    Ok(segments)
 }
 
 /// Returns the total length of the segments in bytes.

@@ -24,7 +24,7 @@ use super::{Event, EventSender};
 use crate::backlog::Backlog;
 use crate::memory::{PageFetchReply, PageFetchRequest};
 use crate::messages::ToHome;
-use crate::readiness::{DrainState, InputState, poll_input, watch_readable, watch_with_backpressure};
+use crate::readiness::{InputState, poll_input, watch_readable, watch_with_backpressure};
 use crate::streams::{Outbox, spawn_reader};
 
 /// The streams to home that the bodies use: one for the calls of each thread, and one to fetch pages.
@@ -78,7 +78,7 @@ impl CallStreams {
                     outbox.send(message, tail);
                 }
             }
-            Effect::WatchSeccomp { listener, .. } => self.watch_trapped_calls(listener),
+            Effect::WatchSeccomp(listener) => self.watch_trapped_calls(listener),
             Effect::WatchUffd { pid, uffd_events } => self.watch_faults(pid, &uffd_events),
             Effect::FetchPages { pid, start, pages, describe } => {
                 if let Some(stream) = &self.page_fetch_stream {
@@ -135,13 +135,12 @@ impl CallStreams {
                     InputState::Readable => match seccomp::receive(listener.as_fd()) {
                         Ok(Some(notification)) => drop(events.send(Event::TrappedCall(notification))),
                         Ok(None) => {}
-                        Err(_) => return DrainState::Closed,
+                        Err(_) => return InputState::Closed,
                     },
-                    InputState::Closed => return DrainState::Closed,
-                    InputState::Empty => return DrainState::Drained,
+                    state @ (InputState::Closed | InputState::Empty) => return state,
                 }
             }
-            DrainState::DataLeft
+            InputState::Readable
         });
         if let Err(error) = watched {
             tracing::error!(%error, "cannot watch the seccomp listener for system calls");
@@ -154,8 +153,8 @@ impl CallStreams {
             watch_readable(&readiness, move |readiness| {
                 drop(events.send(Event::PageFault(pid)));
                 match poll_input(readiness.as_fd(), 0) {
-                    InputState::Closed => DrainState::Closed,
-                    InputState::Readable | InputState::Empty => DrainState::Drained,
+                    InputState::Closed => InputState::Closed,
+                    InputState::Readable | InputState::Empty => InputState::Empty,
                 }
             })
         });

@@ -12,7 +12,7 @@ use super::home_link::HomeLink;
 use super::{Event, EventSender};
 use crate::WardenSettings;
 use crate::messages::ToHome;
-use crate::readiness::{DrainState, watch_readable};
+use crate::readiness::{InputState, watch_readable};
 
 /// Watches the memory that is left for a family.
 pub(super) struct MemoryWatch {
@@ -44,7 +44,7 @@ impl MemoryWatch {
     ) -> MemoryWatch {
         let on_alarm = move |_: &_| {
             drop(events.send(Event::MemoryAlarm));
-            DrainState::Drained
+            InputState::Empty
         };
         let alarm =
             MemoryAlarm::new(cgroups).filter(|alarm| watch_readable(alarm.descriptor(), on_alarm).is_ok());

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use handoff::HandoffRequest;
 use ipc_home::guest::{FamilyPermissions, GuestFamily};
@@ -12,10 +11,8 @@ use ipc_home::store::{FamilyStore, PageStore};
 use machine::time_namespace::Clocks;
 use migration::arrive::cgroups::{self, FamilyCgroups};
 use migration::arrive::init::FamilyInitProcess;
-use migration::process::reserved_region::ReservedRegion;
 use migration::process::tracee::Waiter;
 use migration::vdso;
-use transport::{Epoch, KeyHash};
 
 use super::clocks::OffsetEstimate;
 use super::error::StepError;
@@ -25,17 +22,7 @@ use super::identity::WardenContext;
 use super::low_memory::MemoryWatch;
 use super::{Event, EventSender};
 use crate::bulk::PagesThreadHandle;
-use crate::messages::ToHome;
-
-/// The parameters of [`ToGuest::Prepare`](crate::messages::ToGuest::Prepare).
-pub(super) struct PrepareRequest {
-    pub(super) epoch: Epoch,
-    pub(super) reserved_region: ReservedRegion,
-    pub(super) transfer: u64,
-    pub(super) sender_key: Option<KeyHash>,
-    pub(super) lease: Duration,
-    pub(super) is_point: bool,
-}
+use crate::messages::{PrepareRequest, ToHome};
 
 /// Collects what is needed to create an empty family on this guest, and then creates it.
 pub(super) struct FamilySetup {
@@ -105,7 +92,7 @@ impl FamilySetup {
         clocks: OffsetEstimate,
         home: &mut HomeLink,
     ) -> Result<Family, StepError> {
-        let PrepareRequest { reserved_region, transfer, sender_key, lease, is_point, epoch: _ } = *request;
+        let PrepareRequest { reserved_region, transfer, pages_from, lease, is_point, epoch: _ } = *request;
         let WardenContext { settings, offer, key } = &*self.context;
         let memory_limit = settings.family_memory_limit;
         let offsets = clocks.time_namespace_offsets().ok_or(StepError::NoHomeClocks)?;
@@ -128,7 +115,7 @@ impl FamilySetup {
         if is_point {
             bulk.remember_as_point(transfer);
         }
-        bulk.allow_peer(sender_key.unwrap_or(offer.home_key));
+        bulk.allow_peer(pages_from.unwrap_or(offer.home_key));
         bulk.allow_peer(offer.home_key);
         home.start_monitor(lease, self.events.clone());
         let mut guest =
@@ -158,7 +145,7 @@ impl FamilySetup {
             memory_watch: MemoryWatch::start(&self.cgroups, settings, self.events.clone()),
             stubs: HashMap::new(),
             waiter: Rc::clone(&self.waiter),
-            is_from_home: sender_key.is_none(),
+            is_from_home: pages_from.is_none(),
         })
     }
 }

@@ -13,7 +13,6 @@ use super::clocks::OffsetEstimate;
 use super::departure::PendingStep;
 use super::error::StepError;
 use super::family::FamilyStage;
-use super::preparation::PrepareRequest;
 use super::{Event, GuestWarden};
 use crate::bulk::{TransferError, await_reply};
 use crate::endpoints::reachable_address;
@@ -40,33 +39,24 @@ impl GuestWarden {
                 tracing::debug!(%version, "connected to the home warden");
                 self.family_setup.on_hello(terms, vdso, &self.home);
             }
-            ToGuest::DirectChannel(channel, command) => {
-                if let Some(guest) = self.stage.supervisor() {
-                    guest.bodies.uplink.on_outside_input();
-                    guest.bodies.uplink.channels().on_command(channel, command);
-                }
+            ToGuest::DirectChannel(channel, command) if let Some(guest) = self.stage.supervisor() => {
+                guest.bodies.uplink.on_outside_input();
+                guest.bodies.uplink.channels().on_command(channel, command);
             }
-            ToGuest::FileUpdates(updates) => {
-                if let Some(guest) = self.stage.supervisor() {
-                    guest.bodies.uplink.on_file_updates(updates);
-                }
+            ToGuest::FileUpdates(updates) if let Some(guest) = self.stage.supervisor() => {
+                guest.bodies.uplink.on_file_updates(updates);
             }
-            ToGuest::Release(numbers) => {
-                if let Ok(family) = self.stage.active_family() {
-                    family.release_shared_objects(numbers, &self.home);
-                }
+            ToGuest::Release(numbers) if let Ok(family) = self.stage.active_family() => {
+                family.release_shared_objects(numbers, &self.home);
             }
-            ToGuest::AwaitRecall { is_for_memory } => {
+            ToGuest::AwaitRecall { is_for_memory }
                 if !self.state_machine.is_migrating()
-                    && let Ok(family) = self.stage.active_family()
-                {
-                    family.memory_watch.await_recall(&mut family.supervisor, is_for_memory);
-                }
+                    && let Ok(family) = self.stage.active_family() =>
+            {
+                family.memory_watch.await_recall(&mut family.supervisor, is_for_memory);
             }
-            ToGuest::MappedFileChanged => {
-                if let Some(guest) = self.stage.supervisor() {
-                    guest.bodies.hold_threads();
-                }
+            ToGuest::MappedFileChanged if let Some(guest) = self.stage.supervisor() => {
+                guest.bodies.hold_threads();
             }
             ToGuest::ReadShared { memory, from } => {
                 self.departure.is_sending_shared_memory = true;
@@ -101,15 +91,13 @@ impl GuestWarden {
                 }
                 self.arrivals.kill_body(&mut self.stage, pid);
             }
-            ToGuest::Measure => {
-                if let Ok(family) = self.stage.active_family() {
-                    self.home.send(family.measure());
-                }
+            ToGuest::Measure if let Ok(family) = self.stage.active_family() => {
+                self.home.send(family.measure());
             }
             // Home may send this even though it receives nothing from here, so only its acknowledgements prove that the
             // link works.
             ToGuest::Pong => self.home.monitor.iter().for_each(|monitor| monitor.check_now()),
-            // All other messages are handoff requests.
+            // All other messages are handoff requests, or do not apply to the family in its current stage.
             _ => {}
         }
     }
@@ -146,16 +134,7 @@ impl GuestWarden {
 
     fn start_step(&mut self, message: ToGuest) -> Result<(), StepError> {
         match message {
-            ToGuest::Prepare {
-                epoch,
-                reserved_region,
-                transfer,
-                pages_from: sender_key,
-                lease,
-                is_point,
-            } => {
-                let request =
-                    PrepareRequest { epoch, reserved_region, transfer, sender_key, lease, is_point };
+            ToGuest::Prepare(request) => {
                 self.family_setup.query_clocks(request, OffsetEstimate::default(), &self.home)?;
             }
             ToGuest::Accept { epoch, digest, family: mut image, restrictions, transfer } => {

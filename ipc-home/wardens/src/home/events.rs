@@ -271,9 +271,8 @@ impl HomeWarden {
     pub(super) fn apply_deputy_effects(&mut self) {
         while let Some(effect) = self.family.deputy.as_mut().and_then(Deputy::next_effect) {
             match effect {
-                Effect::SendToBody { tid, message, tail } => self.send_to_body(tid, message, tail, None),
-                Effect::SendWithAttachments { tid, message, tail, attachable } => {
-                    self.send_to_body(tid, message, tail, Some(attachable))
+                Effect::SendToBody { tid, message, tail, attachable } => {
+                    self.send_to_body(tid, message, tail, attachable)
                 }
                 Effect::Exec { pid, task } => {
                     self.calls.close_stream(pid, &mut self.guests);

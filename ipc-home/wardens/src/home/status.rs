@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use ipc_home::deputy::RemoteAccessCount;
 use machine::pid::LocalPid;
 use machine::procfs;
 
 use super::{HomeWarden, MoveError};
-use crate::control::{FromWarden, HomeSharedUsage, ProcessStatus, WardenRole, WardenStatus};
+use crate::control::{FromWarden, ProcessStatus, WardenRole, WardenStatus};
 use crate::describe;
 
 impl HomeWarden {
@@ -62,16 +61,9 @@ impl HomeWarden {
                 .deputy
                 .iter()
                 .flat_map(|deputy| deputy.processes.remote_access_counts())
-                .map(home_shared_usage)
                 .collect(),
         })
     }
-}
-
-fn home_shared_usage(
-    RemoteAccessCount { pid, memory, accesses, bytes }: RemoteAccessCount,
-) -> HomeSharedUsage {
-    HomeSharedUsage { pid: pid.get(), memory, accesses, bytes }
 }
 
 fn process_status(pid: LocalPid) -> ProcessStatus {

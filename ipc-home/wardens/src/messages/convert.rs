@@ -9,7 +9,7 @@ impl ToGuest {
     #[must_use]
     pub(crate) fn handoff_request(&self) -> Option<HandoffRequest> {
         match *self {
-            ToGuest::Prepare { epoch, .. } => Some(HandoffRequest::Prepare(epoch)),
+            ToGuest::Prepare(ref request) => Some(HandoffRequest::Prepare(request.epoch)),
             ToGuest::Accept { epoch, digest, .. } => Some(HandoffRequest::Accept(epoch, digest)),
             ToGuest::Start { epoch } => Some(HandoffRequest::Start(epoch)),
             ToGuest::Copy { epoch, .. } => Some(HandoffRequest::Copy(epoch)),

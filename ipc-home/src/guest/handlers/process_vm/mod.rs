@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use machine::pid::{HomePid, LocalPid};
 use machine::remote_addr::RemoteAddr;
-use syscalls::abi::{IOVECS_MAX, low_u32};
+use syscalls::abi::low_u32;
 
 use super::{Handler, Verdict};
 use crate::guest::calls::replies::{Reply, is_restart};
@@ -12,16 +12,10 @@ use crate::guest::memory::BodyMemory;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::{CallWait, HandlerCallState, PendingCall};
 use crate::protocol::CallAttempt;
+use crate::syscall::marshal::vector::{self, Segment};
 use crate::syscall::marshal::{Memory, Request};
 use crate::syscall::name;
 use crate::syscall::vocabulary::{Route, Special};
-
-/// A range of memory, decoded from a `struct iovec`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct IoRange {
-    start: RemoteAddr,
-    bytes: u64,
-}
 
 /// Emulates `process_vm_readv` and `process_vm_writev`, once home's kernel has permitted the access. A target process
 /// that is not on this guest, or a missing page, brings the family home.
@@ -103,11 +97,11 @@ fn copy_between_processes(
         if !is_permitted {
             return Err(libc::EPERM);
         }
-        let bytes = local.bytes.min(remote.bytes).min(COPY_CHUNK_BYTES);
+        let bytes = local.len.min(remote.len).min(COPY_CHUNK_BYTES);
         buffer.resize(usize::try_from(bytes).unwrap_or(0), 0);
         let copied = match reads {
-            true => other.read(remote.start, &mut buffer).and_then(|()| own.write(local.start, &buffer)),
-            false => own.read(local.start, &mut buffer).and_then(|()| other.write(remote.start, &buffer)),
+            true => other.read(remote.addr, &mut buffer).and_then(|()| own.write(local.addr, &buffer)),
+            false => own.read(local.addr, &mut buffer).and_then(|()| other.write(remote.addr, &buffer)),
         };
         if copied.is_err() {
             return if done > 0 { Ok(done) } else { Err(libc::EFAULT) };
@@ -116,8 +110,8 @@ fn copy_between_processes(
         for (range, next) in [(&mut local_range, &mut local_ranges), (&mut remote_range, &mut remote_ranges)]
         {
             let Some(part) = range else { continue };
-            (part.start, part.bytes) = (part.start + bytes, part.bytes - bytes);
-            if part.bytes == 0 {
+            (part.addr, part.len) = (part.addr + bytes, part.len - bytes);
+            if part.len == 0 {
                 *range = next.next();
             }
         }
@@ -126,20 +120,9 @@ fn copy_between_processes(
 }
 
 /// Reads an iovec array and returns its non-empty ranges.
-fn read_iovecs(memory: &impl Memory, address: RemoteAddr, count: u64) -> Result<Vec<IoRange>, i32> {
-    if count > IOVECS_MAX {
-        return Err(libc::EINVAL);
-    }
-    let mut bytes = vec![0; usize::try_from(count).unwrap_or(0) * 16];
-    if !bytes.is_empty() {
-        memory.read(address, &mut bytes).map_err(|_| libc::EFAULT)?;
-    }
-    let words: Vec<u64> = bytes.as_chunks::<8>().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
-    let nonempty = words.as_chunks::<2>().0.iter().filter(|[_, bytes]| *bytes > 0);
-    let all: Vec<_> =
-        nonempty.map(|&[start, bytes]| IoRange { start: RemoteAddr::new(start), bytes }).collect();
-    let is_valid = all.iter().all(|range| i64::try_from(range.bytes).is_ok());
-    is_valid.then_some(all).ok_or(libc::EINVAL)
+fn read_iovecs(memory: &impl Memory, address: RemoteAddr, count: u64) -> Result<Vec<Segment>, i32> {
+    let segments = vector::decode(memory, address, count).map_err(|error| error.errno())?;
+    Ok(segments.into_iter().filter(|segment| segment.len > 0).collect())
 }
 
 /// Maximum number of bytes copied in one step.

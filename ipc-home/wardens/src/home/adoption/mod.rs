@@ -35,7 +35,7 @@ pub(super) struct Adoptions {
     /// When the last process exited, while the family waits for another.
     vacant_since: Option<Instant>,
     /// The requests that wait for the end of a recovery point.
-    deferred: Vec<AdoptionRequest>,
+    pub(super) deferred: Vec<AdoptionRequest>,
 }
 
 impl Adoptions {
@@ -78,14 +78,6 @@ impl Adoptions {
     pub(super) fn linger_deadline(&self, stay: Stay, family: &mut Family) -> Option<Instant> {
         let deadline = self.vacant_since? + LINGER_TIME;
         (Instant::now() < deadline && self.is_warm(stay, family)).then_some(deadline)
-    }
-
-    pub(super) fn defer(&mut self, request: AdoptionRequest) {
-        self.deferred.push(request);
-    }
-
-    pub(super) fn take_deferred(&mut self) -> Vec<AdoptionRequest> {
-        std::mem::take(&mut self.deferred)
     }
 
     /// Answers a request whose process has been sent. After a failure the family adopts no more.

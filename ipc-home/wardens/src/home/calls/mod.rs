@@ -187,23 +187,16 @@ impl CallStreams {
     ) {
         match target.and_then(|guest| guest.call_streams.get(&tid)) {
             Some(outbox) => outbox.send(message, tail),
-            // Drop these: the next guest retries its calls and gets the cached replies and the pending signals.
+            // Only the latest `Stop` or `Continue` matters.
             None if matches!(
                 message,
-                ToBody::CallResult { .. }
-                    | ToBody::AccessResult { .. }
-                    | ToBody::ComeHome { .. }
-                    | ToBody::Signal { .. }
-                    | ToBody::FallBack(_)
-                    | ToBody::MappedFileChanged
-                    | ToBody::Reopened(_)
-                    | ToBody::ChangesReceived
-                    | ToBody::ContactRenewed(_)
-                    | ToBody::FileChunk(..)
-                    | ToBody::WriteConfirmed { .. }
-            ) => {}
-            // Only the latest `Stop` or `Continue` matters.
-            None => drop(self.deferred_to_body.insert(tid, message)),
+                ToBody::Stop | ToBody::Continue | ToBody::LocksReleased | ToBody::PromiseWithdrawn(_)
+            ) =>
+            {
+                drop(self.deferred_to_body.insert(tid, message))
+            }
+            // Drop the others: the next guest retries its calls and gets the cached replies and the pending signals.
+            None => {}
         }
     }
 

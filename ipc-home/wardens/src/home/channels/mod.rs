@@ -35,7 +35,7 @@ use self::scan::{DescriptorScan, OffloadCandidate};
 pub(super) use self::scan::{all_descriptors, descriptors_of, fd_target, has_queued_fds};
 use super::{Event, EventSender, Guests, MoveError, PendingExecs, WardenContext};
 use crate::messages::ToGuest;
-use crate::readiness::{DrainState, watch_readable};
+use crate::readiness::{InputState, watch_readable};
 
 pub(super) enum ChannelEvent {
     /// The home warden with this PID has connected, to set up a direct channel with this family.
@@ -119,7 +119,7 @@ impl OffloadedEnds {
         })?;
         watch_readable(&fallback_epoll, move |_| {
             drop(events.send(Event::DirectChannel(ChannelEvent::FallbackTriggered)));
-            DrainState::Drained
+            InputState::Empty
         })?;
         self.fallback_epoll = Some(fallback_epoll);
         Ok(())

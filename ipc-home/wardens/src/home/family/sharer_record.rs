@@ -118,5 +118,8 @@ impl Family {
 
 fn home_shared_objects(deputy: &Deputy) -> BTreeSet<(LocalPid, u64)> {
     let counts = deputy.processes.remote_access_counts().into_iter();
-    counts.filter(|count| deputy.is_alive(count.pid)).map(|count| (count.pid, count.memory)).collect()
+    counts
+        .map(|count| (LocalPid::new(count.pid), count.memory))
+        .filter(|(pid, _)| deputy.is_alive(*pid))
+        .collect()
 }

@@ -30,7 +30,7 @@ use super::{Family, Guest, HandoffState, MoveError, MoveResult};
 use crate::bulk::{FinalRoundSummary, PendingReply, Source, TransferError, TransferStats};
 use crate::control::{MoveReport, Sharing};
 use crate::files::TransientLock;
-use crate::messages::{PointRequest, ToGuest, ToHome};
+use crate::messages::{PointRequest, PrepareRequest, ToGuest, ToHome};
 use crate::point_store::PendingMemory;
 use crate::{describe, failpoints, freezing};
 
@@ -63,12 +63,12 @@ pub(super) struct Migration {
     /// Statistics of the memory sent so far.
     transfer_stats: TransferStats,
     /// The processes that are leaving home, if home is the source.
-    departure: Departure,
+    pub(super) departure: Departure,
     /// When the family must resume without its point, and the user's turn to take one. The step that resumes it has no
     /// deadline, and gives up the turn so that a silent guest does not keep it.
     point_limit: Option<(Instant, TransientLock)>,
     /// The copy of the memory that becomes the recovery point.
-    point_memory: Option<PendingMemory>,
+    pub(super) point_memory: Option<PendingMemory>,
     /// The captured image of the family.
     image: FamilyImage,
     /// The digest of the image and the memory, according to the source.
@@ -201,7 +201,7 @@ impl Migration {
         self.awaited_step = None;
         match done.map_err(|error| if is_overdue { MoveError::NoAnswer(POINT_TIME_MAX) } else { error }) {
             Ok(()) => {
-                let Some(reply) = self.success_reply(request) else { return };
+                let Some(reply) = request.success_reply(self.digest) else { return };
                 if let HandoffReply::Running(_) = reply {
                     self.resumed_at.get_or_insert_with(Instant::now);
                 }
@@ -221,21 +221,6 @@ impl Migration {
                 handoff.decide(HomeEvent::RequestFailed(location, request));
             }
         }
-    }
-
-    /// Returns the reply that reports the success of a step. There is none for `Discard`.
-    fn success_reply(&self, request: HandoffRequest) -> Option<HandoffReply> {
-        Some(match request {
-            HandoffRequest::Prepare(epoch) => HandoffReply::Prepared(epoch),
-            HandoffRequest::Copy(epoch) => HandoffReply::Copied(epoch),
-            HandoffRequest::Stop(epoch) => HandoffReply::Stopped(epoch),
-            HandoffRequest::Take(epoch) => HandoffReply::Taken(epoch, self.digest?),
-            HandoffRequest::Accept(epoch, digest) => HandoffReply::Accepted(epoch, digest),
-            HandoffRequest::Start(epoch) | HandoffRequest::Resume { epoch, .. } => {
-                HandoffReply::Running(epoch)
-            }
-            HandoffRequest::Discard(_) => return None,
-        })
     }
 
     /// Returns the error for a migration that has failed. `earlier` is the error that a previous call returned, if any.
@@ -292,14 +277,14 @@ impl Migration {
         }
         let is_point = departs_with_point(family);
         self.asked_unix_ms = machine::clock::unix_ms();
-        Ok(ToGuest::Prepare {
+        Ok(ToGuest::Prepare(PrepareRequest {
             epoch,
             reserved_region: family.reserved_region.ok_or(MoveError::NoReservedRegion)?,
             transfer: self.transfer,
             pages_from: source.map(|guest| guest.key_hash),
             lease: family.context.settings.lease,
             is_point,
-        })
+        }))
     }
 
     /// Checks that the guest suits the family, given its reply to that request.
@@ -368,10 +353,6 @@ impl Migration {
     }
 
     // The steps at the source.
-
-    pub(super) fn departure(&mut self) -> &mut Departure {
-        &mut self.departure
-    }
 
     /// Starts to connect the pages thread to the guest that the family leaves home for.
     pub(super) fn dial(
@@ -474,14 +455,6 @@ impl Migration {
     /// Cancels the point in progress, if there is one.
     pub(super) fn abandon_point(&mut self) {
         self.point_limit.iter_mut().for_each(|(deadline, _)| *deadline = Instant::now());
-    }
-
-    pub(super) fn expect_point_memory(&mut self, memory: PendingMemory) {
-        self.point_memory = Some(memory);
-    }
-
-    pub(super) fn take_point_memory(&mut self) -> Option<PendingMemory> {
-        self.point_memory.take()
     }
 
     pub(super) fn take_image(&mut self) -> FamilyImage {

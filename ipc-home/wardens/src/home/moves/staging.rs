@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::io;
 use std::os::fd::AsFd;
 
-use ipc_home::deputy::Deputy;
 use machine::pid::LocalPid;
 use machine::sys::uffd::{self, UffdUse};
 use migration::arrive::filler::MemoryFiller;
@@ -40,7 +39,7 @@ impl StagingMappings {
         family: &mut Family,
         programs: &PendingExecs,
     ) {
-        let is_recalled = family.deputy.as_ref().is_some_and(Deputy::is_recalled);
+        let is_recalled = family.deputy.as_ref().is_some_and(|deputy| deputy.threads.is_recalled());
         let target = if !is_coming_home || plan.is_frozen && !is_recalled {
             // The deputies are executing calls: the request belongs to an aborted migration, or the guest is lying.
             Err(MoveError::NotComingHome)

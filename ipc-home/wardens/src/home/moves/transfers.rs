@@ -41,16 +41,14 @@ impl Transfers {
     pub(crate) fn ensure_thread(&mut self) -> io::Result<&PagesThreadHandle> {
         let bulk = match self.pages_thread.take() {
             Some(bulk) => bulk,
-            None => self.start_thread()?,
+            None => {
+                let WardenContext { key, settings, .. } = &*self.context;
+                let events = self.events.clone();
+                let forward = move |request| drop(events.send(Event::MappingRequest(request)));
+                PagesThreadHandle::start(key, settings, settings.lease, Arc::clone(&self.progress), forward)?
+            }
         };
         Ok(self.pages_thread.insert(bulk))
-    }
-
-    fn start_thread(&self) -> io::Result<PagesThreadHandle> {
-        let WardenContext { key, settings, .. } = &*self.context;
-        let events = self.events.clone();
-        let forward = move |request| drop(events.send(Event::MappingRequest(request)));
-        PagesThreadHandle::start(key, settings, settings.lease, Arc::clone(&self.progress), forward)
     }
 
     pub(crate) fn next_id(&mut self) -> u64 {

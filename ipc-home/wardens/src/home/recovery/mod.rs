@@ -96,7 +96,7 @@ impl Recovery {
         let Some(deputy) = &mut family.deputy else { return };
         deputy.coverage.start(departure.image());
         *self = Recovery { later_points: Some(LaterPoints::new(events.clone())), ..Recovery::default() };
-        match departure.take_point_memory().filter(|_| may_run_at_home) {
+        match departure.point_memory.take().filter(|_| may_run_at_home) {
             Some(memory) => {
                 self.point = Some(Point::new(departure.image().clone(), None));
                 self.pages = KeptPages::of_departure(departure.transfer(), memory);

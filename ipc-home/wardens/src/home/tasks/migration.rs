@@ -187,13 +187,13 @@ impl HomeWarden {
                 let next = self.guests.at_location(self.handoff.placement().destination());
                 let dialled = self.current_move.dial(next, &mut self.transfers)?;
                 // The pages thread connects while this one sets up the tracking.
-                let sources = self.current_move.departure().start_write_tracking(&self.family).await?;
+                let sources = self.current_move.departure.start_write_tracking(&self.family).await?;
                 self.wait_for_transfer(dialled).await?;
                 let copied = self.current_move.start_precopy(sources, &mut self.transfers, &self.family)?;
                 let sent = timeout(PRECOPY_TIMEOUT, self.wait_for_transfer(copied)).await;
                 self.current_move.on_precopied(sent.map_err(|_| MoveError::CopyTimeout)??, true)?;
             }
-            HandoffRequest::Stop(_) => self.current_move.departure().freeze(&mut self.family)?,
+            HandoffRequest::Stop(_) => self.current_move.departure.freeze(&mut self.family)?,
             HandoffRequest::Take(_) => {
                 let final_round = self.current_move.capture(&mut self.family, &mut self.transfers)?;
                 let summary = self.wait_for_transfer(final_round).await?;
@@ -203,13 +203,13 @@ impl HomeWarden {
             HandoffRequest::Start(_) => self.current_move.start_at_home(&mut self.family)?,
             HandoffRequest::Resume { .. } => {
                 self.family.shared_memory().release_space();
-                self.current_move.departure().thaw();
+                self.current_move.departure.thaw();
                 departure::discard(&self.transfers, &mut self.family, &mut self.calls);
             }
             // After an aborted migration home there is nothing to discard, and the deputies continue.
             HandoffRequest::Discard(_) if self.family.deputy.is_some() => {}
             HandoffRequest::Discard(_) => {
-                let deputized = self.current_move.departure().become_deputies(&mut self.family);
+                let deputized = self.current_move.departure.become_deputies(&mut self.family);
                 // The bodies cannot continue without deputies.
                 deputized.inspect_err(|_| self.guests.dismiss_current(&self.handoff))?;
                 self.loss.on_departure();

@@ -107,7 +107,7 @@ impl HomeWarden {
         match self.execs.adoption_refusal(&request, self.stay(), &self.adoptions, &mut self.family) {
             Some(outcome) => request.end(outcome),
             // A frozen family can take no new process.
-            None if self.current_move.is_point() => self.adoptions.defer(request),
+            None if self.current_move.is_point() => self.adoptions.deferred.push(request),
             None => self.execs.queue_adoption(request),
         }
     }

@@ -66,7 +66,9 @@ impl HomeWarden {
             let done = std::mem::take(&mut self.current_move);
             self.replay_deferred_calls();
             let sent_bytes = done.into_sent_bytes();
-            self.adoptions.take_deferred().into_iter().for_each(|request| self.on_adoption_request(request));
+            for request in std::mem::take(&mut self.adoptions.deferred) {
+                self.on_adoption_request(request);
+            }
             drop(priority_boost);
             self.recovery.on_attempt(size, started.elapsed(), outcome.map(|()| sent_bytes));
         }
@@ -80,7 +82,7 @@ impl HomeWarden {
             self.guests.replies.drop_step_replies(guest);
             let (point, destination) = self.recovery.plan_point(transfer, &self.family)?;
             let (writer, memory) = PointWriter::start(destination)?;
-            self.current_move.expect_point_memory(memory);
+            self.current_move.point_memory = Some(memory);
             self.prepare_to_receive_memory().await?;
             let pids = self.family.pids().into_iter().map(LocalPid::to_home_pid_at_home).collect();
             self.transfers.ensure_thread()?.expect_point(PointSink::new(transfer, pids, writer));
@@ -96,7 +98,7 @@ impl HomeWarden {
             let received = self.transfers.ensure_thread()?.wait_complete(transfer);
             let received = self.wait_for_transfer(received).await?;
             self.current_move.verify_memory(received)?;
-            let written = self.current_move.take_point_memory().ok_or(MoveError::NotPrepared)?;
+            let written = self.current_move.point_memory.take().ok_or(MoveError::NotPrepared)?;
             self.run_unless_cancelled(async { Ok(written.await.map_err(|_| StoreError::Incomplete)??) }).await
         };
         let memory = timeout_at(deadline.into(), stored).await.map_err(|_| StoreError::Incomplete)??;
