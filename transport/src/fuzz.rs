@@ -17,9 +17,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use crate::addr::{InvalidNodeId, from_hex};
 use crate::channel::StreamKind;
 use crate::frame::{FrameError, HEADER_BYTES_MAX, Reader, TAIL_BYTES_MAX, Writer};
-use crate::identity::{
-    CaPin, CertificateAuthority, JoinToken, NodeCertificate, NodeIdentity, TokenError, TokenStore,
-};
+use crate::identity::{CaPin, CertificateAuthority, JoinToken, NodeCertificate, NodeIdentity, TokenError};
 use crate::join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest};
 use crate::version::{Protocol, Versions};
 use crate::wire::{self, MESSAGE_BYTES_MAX, WireError};
@@ -36,7 +34,7 @@ fn message_decoder<T: Serialize + DeserializeOwned + Debug + 'static>() -> Decod
 
 fn token() -> JoinToken {
     let pin = CaPin([7; 16]);
-    TokenStore::default().create(pin, Duration::from_secs(60), SystemTime::now()).unwrap()
+    JoinToken::create(pin, Duration::from_secs(60), SystemTime::now()).unwrap().0
 }
 
 fn authority() -> CertificateAuthority {

@@ -11,7 +11,7 @@ use machine::exit::{ExitCode, Failure};
 use protocol::api::Request;
 use serde::Serialize;
 use transport::endpoint::{CertificateProblem, EndpointError};
-use transport::identity::{CertificateAuthority, JoinToken, TokenStore};
+use transport::identity::{CertificateAuthority, JoinToken};
 use transport::join::{JoinError, JoinOutcome, JoinRefusal};
 
 use super::args::{CommonArgs, InitArgs, JoinArgs};
@@ -42,13 +42,11 @@ pub(super) fn init_cluster(common: &CommonArgs, args: InitArgs) -> Result<(), Fa
     dirs.create_state_dirs().or_fail(what)?;
     ca.save(&dirs.ca_dir()).or_fail(what)?;
     identity.save(&dirs.identity_dir()).or_fail(what)?;
-    let mut tokens = TokenStore::default();
-    let token = tokens.create(ca.pin(), args.ttl, now).or_fail(what)?;
+    let (token, record) = JoinToken::create(ca.pin(), args.ttl, now).or_fail(what)?;
     let me = Node { name: name.clone(), addr: Some(advertised), role: Role::Server };
     let (further_uses, may_become_server) = (args.uses - 1, args.servers > 1);
-    let tokens = tokens.records().cloned();
-    let tokens = tokens.map(|record| Token { record, role: Role::Node, further_uses, may_become_server });
-    let state = State::bootstrap(vec![(identity.id(), me)], tokens.collect())
+    let tokens = vec![Token { record, role: Role::Node, further_uses, may_become_server }];
+    let state = State::bootstrap(vec![(identity.id(), me)], tokens)
         .with_servers_wanted(args.servers)
         .with_format(format);
     member::bootstrap_log(&dirs.raft_log_file(), identity.id(), &state).or_fail(what)?;

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use policy::balance::NodeNumber;
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
-use transport::identity::TokenRecord;
+use transport::identity::{TOKENS_MAX, TokenRecord};
 use transport::wire::added;
 
 use crate::{PEERS_MAX, StorageFormat};
@@ -259,9 +259,6 @@ pub fn node_number(id: NodeId) -> NodeNumber {
     let [a, b, c, d, ..] = id.0;
     NodeNumber(u32::from_le_bytes([a, b, c, d]))
 }
-
-/// Maximum number of stored join tokens.
-pub const TOKENS_MAX: usize = 1024;
 
 /// Maximum number of nodes in a cluster: the peers that a node tracks, plus itself.
 pub const NODES_MAX: usize = PEERS_MAX + 1;

@@ -15,7 +15,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 pub use authority::{CaPin, CertificateAuthority};
 pub use node::{JoinerKey, NodeIdentity};
-pub use token::{JoinToken, TokenError, TokenRecord, TokenStore, unix_seconds};
+pub use token::{JoinToken, TOKENS_MAX, TokenError, TokenRecord, unix_seconds};
 pub use warden::WardenKey;
 
 pub(crate) use certificate::NodeCertificate;

@@ -14,21 +14,10 @@ fn authority() -> CertificateAuthority {
     CertificateAuthority::create("lab", SystemTime::now()).unwrap()
 }
 
-impl TokenStore {
-    /// Checks a token and marks it as used, as the cluster does when it commits a join.
-    pub(crate) fn redeem(&mut self, token: &JoinToken, now: SystemTime) -> Result<(), TokenError> {
-        self.check(token, now)?;
-        let mark =
-            |record: &TokenRecord| TokenRecord { used: record.used || record.id == token.id(), ..*record };
-        *self = TokenStore::from_records(self.records().map(mark));
-        Ok(())
-    }
-}
-
-fn store_with_token() -> (TokenStore, JoinToken, SystemTime) {
-    let (mut store, now) = (TokenStore::default(), SystemTime::now());
-    let token = store.create(authority().pin(), HOUR, now).unwrap();
-    (store, token, now)
+fn token_with_record() -> (JoinToken, TokenRecord, SystemTime) {
+    let now = SystemTime::now();
+    let (token, record) = JoinToken::create(authority().pin(), HOUR, now).unwrap();
+    (token, record, now)
 }
 
 #[test]
@@ -116,7 +105,7 @@ fn a_missing_or_damaged_file_is_reported() {
 
 #[test]
 fn a_token_round_trips_through_its_string_form() {
-    let (_, token, _) = store_with_token();
+    let (token, ..) = token_with_record();
     let text = token.to_string();
     assert!(text.starts_with("HM1-") && text.len() == 78, "{text}");
     assert_eq!(text.parse(), Ok(token.clone()));
@@ -127,51 +116,42 @@ fn a_token_round_trips_through_its_string_form() {
 
 #[test]
 fn a_token_can_be_used_only_once() {
-    let (mut store, token, now) = store_with_token();
-    assert_eq!(store.redeem(&token, now), Ok(()));
-    assert_eq!(store.redeem(&token, now), Err(TokenError::Used));
-    let mut reloaded = TokenStore::from_records(store.records().cloned());
-    assert_eq!(reloaded.redeem(&token, now), Err(TokenError::Used));
+    let (token, record, now) = token_with_record();
+    assert_eq!(token.check(Some(&record), now), Ok(()));
+    let used = TokenRecord { used: true, ..record };
+    assert_eq!(token.check(Some(&used), now), Err(TokenError::Used));
+    let reloaded: TokenRecord = crate::wire::decode(&crate::wire::to_vec(&used).unwrap()).unwrap();
+    assert_eq!(token.check(Some(&reloaded), now), Err(TokenError::Used));
 }
 
 #[test]
 fn a_token_expires() {
-    let (mut store, token, now) = store_with_token();
-    assert_eq!(store.clone().redeem(&token, now + HOUR - Duration::from_secs(1)), Ok(()));
-    assert_eq!(store.redeem(&token, now + HOUR), Err(TokenError::Expired));
+    let (token, record, now) = token_with_record();
+    assert_eq!(token.check(Some(&record), now + HOUR - Duration::from_secs(1)), Ok(()));
+    assert_eq!(token.check(Some(&record), now + HOUR), Err(TokenError::Expired));
 }
 
 #[test]
 fn a_token_with_another_secret_is_unknown_even_after_use() {
-    let (mut store, token, now) = store_with_token();
+    let (token, record, now) = token_with_record();
     let text = token.to_string();
     let (rest, secret) = text.rsplit_once('-').unwrap();
     let forged: JoinToken = format!("{rest}-{}", secret.chars().rev().collect::<String>()).parse().unwrap();
-    assert_eq!(store.redeem(&forged, now), Err(TokenError::Unknown));
-    store.redeem(&token, now).unwrap();
-    assert_eq!(store.redeem(&forged, now), Err(TokenError::Unknown));
-    assert_eq!(TokenStore::default().redeem(&token, now), Err(TokenError::Unknown));
+    assert_eq!(forged.check(Some(&record), now), Err(TokenError::Unknown));
+    token.check(Some(&record), now).unwrap();
+    assert_eq!(forged.check(Some(&TokenRecord { used: true, ..record }), now), Err(TokenError::Unknown));
+    assert_eq!(token.check(None, now), Err(TokenError::Unknown));
 }
 
 #[test]
 fn stored_token_records_do_not_contain_the_secret() {
-    let (store, token, _) = store_with_token();
-    let stored = format!("{:?}", store.records().collect::<Vec<_>>());
+    let (token, record, _) = token_with_record();
+    let stored = format!("{record:?}");
     assert!(!stored.contains(&format!("{:?}", token_secret(&token))), "{stored}");
 }
 
 fn token_secret(token: &JoinToken) -> [u8; 16] {
     crate::addr::from_hex(token.to_string().rsplit('-').next().unwrap()).unwrap()
-}
-
-#[test]
-fn the_token_count_is_limited_and_expired_tokens_are_evicted() {
-    let (mut store, now, pin) = (TokenStore::default(), SystemTime::now(), authority().pin());
-    while store.create(pin, HOUR, now).is_ok() {}
-    assert_eq!(store.records().count(), 1024);
-    assert_eq!(store.create(pin, HOUR, now), Err(TokenError::TooMany));
-    assert!(store.create(pin, HOUR, now + 26 * HOUR).is_ok());
-    assert_eq!(store.records().count(), 1);
 }
 
 proptest! {

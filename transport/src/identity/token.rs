@@ -1,6 +1,5 @@
 //! Join tokens, which an administrator copies from a cluster member to a new node.
 
-use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -39,7 +38,7 @@ pub enum TokenError {
     /// A node has already joined with the token.
     #[error("the join token was used already: make a new one on a node of the cluster")]
     Used,
-    /// Too many tokens are outstanding.
+    /// Too many tokens are outstanding. No node sends this, but the variants are encoded by position.
     #[error("the limit of {TOKENS_MAX} join tokens is reached: wait for some to expire")]
     TooMany,
     /// The system's random number generator failed.
@@ -60,54 +59,36 @@ pub struct TokenRecord {
     pub used: bool,
 }
 
-/// The join tokens of a cluster. A token's [record](TokenStore::records) must be committed as used before the
-/// certificate is given out, so that a crash does not make the token valid twice.
-#[derive(Clone, Debug, Default)]
-pub struct TokenStore {
-    records: BTreeMap<[u8; 4], TokenRecord>,
-}
-
-impl TokenStore {
-    /// Creates a store from saved records.
-    #[must_use]
-    pub fn from_records(records: impl IntoIterator<Item = TokenRecord>) -> TokenStore {
-        TokenStore { records: records.into_iter().map(|record| (record.id, record)).collect() }
-    }
-
-    /// Returns the records that must be persisted.
-    pub fn records(&self) -> impl Iterator<Item = &TokenRecord> {
-        self.records.values()
-    }
-
-    /// Creates a token that expires after `ttl`.
+impl JoinToken {
+    /// Creates a token that expires after `ttl`, and the record that the cluster must store for it.
     ///
     /// # Errors
-    /// [`TokenError::TooMany`] and [`TokenError::NoRandomness`].
-    pub fn create(&mut self, pin: CaPin, ttl: Duration, now: SystemTime) -> Result<JoinToken, TokenError> {
-        let now_s = unix_seconds(now);
-        self.records.retain(|_, record| now_s < record.expires_s.saturating_add(EXPIRED_TOKEN_RETENTION_S));
-        if self.records.len() >= TOKENS_MAX {
-            return Err(TokenError::TooMany);
-        }
+    /// [`TokenError::NoRandomness`].
+    pub fn create(
+        pin: CaPin,
+        ttl: Duration,
+        now: SystemTime,
+    ) -> Result<(JoinToken, TokenRecord), TokenError> {
         let mut token = JoinToken { id: random_bytes()?, pin, secret: random_bytes()? };
-        while self.records.contains_key(&token.id) || token.is_for_renewal() {
+        while token.is_for_renewal() {
             token.id = random_bytes()?;
         }
         let mut tag = [0; 32];
         tag.copy_from_slice(hmac::sign(&token.hmac_key(), &token.secret).as_ref());
-        let expires_s = now_s.saturating_add(ttl.as_secs());
-        self.records.insert(token.id, TokenRecord { id: token.id, tag, expires_s, used: false });
-        Ok(token)
+        let expires_s = unix_seconds(now).saturating_add(ttl.as_secs());
+        let record = TokenRecord { id: token.id, tag, expires_s, used: false };
+        Ok((token, record))
     }
 
-    /// Checks that a join token is known, unused and not expired. It does not mark the token as used.
+    /// Checks that the token is known, unused and not expired, given the cluster's record with its ID. The record must be
+    /// committed as used before the certificate is given out, so that a crash does not make the token valid twice.
     ///
     /// # Errors
     /// [`TokenError::Unknown`] if the secret is wrong; otherwise [`TokenError::Used`] or [`TokenError::Expired`].
-    pub fn check(&self, token: &JoinToken, now: SystemTime) -> Result<(), TokenError> {
-        let record = self.records.get(&token.id).ok_or(TokenError::Unknown)?;
+    pub fn check(&self, record: Option<&TokenRecord>, now: SystemTime) -> Result<(), TokenError> {
+        let record = record.ok_or(TokenError::Unknown)?;
         // The comparison takes constant time, so a peer without the secret learns nothing about the token.
-        hmac::verify(&token.hmac_key(), &token.secret, &record.tag).map_err(|_| TokenError::Unknown)?;
+        hmac::verify(&self.hmac_key(), &self.secret, &record.tag).map_err(|_| TokenError::Unknown)?;
         if record.used {
             return Err(TokenError::Used);
         }
@@ -116,9 +97,7 @@ impl TokenStore {
         }
         Ok(())
     }
-}
 
-impl JoinToken {
     /// Returns the placeholder token that a member presents when its certificate has expired. It grants nothing: the
     /// node's key identifies it, and the cluster checks that it is still a member.
     #[must_use]
@@ -181,7 +160,4 @@ const TOKEN_PREFIX: &str = "HM1";
 const RENEWAL_TOKEN_ID: [u8; 4] = [0; 4];
 
 /// Maximum number of token records per cluster.
-const TOKENS_MAX: usize = 1024;
-
-/// How long an expired token is remembered, so that its user gets "expired" and not "unknown".
-const EXPIRED_TOKEN_RETENTION_S: u64 = 24 * 3600;
+pub const TOKENS_MAX: usize = 1024;

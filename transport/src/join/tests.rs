@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::endpoint::{AgentEndpoint, CertificateProblem, Closed, JoinListener, Peer};
-use crate::identity::{CertificateAuthority, TokenStore};
+use crate::identity::{CertificateAuthority, TokenRecord};
 use crate::version::Versions;
 use crate::wire;
 
@@ -18,7 +18,7 @@ struct FirstNode {
     authority: CertificateAuthority,
     endpoint: AgentEndpoint,
     joins: JoinListener,
-    tokens: TokenStore,
+    tokens: Vec<TokenRecord>,
 }
 
 impl FirstNode {
@@ -31,7 +31,7 @@ impl FirstNode {
         let identity = authority.issue("n1", SystemTime::now()).unwrap();
         let endpoint = AgentEndpoint::bind(&identity, loopback(), versions).unwrap();
         let joins = endpoint.listen_for_joins();
-        FirstNode { authority, endpoint, joins, tokens: TokenStore::default() }
+        FirstNode { authority, endpoint, joins, tokens: Vec::new() }
     }
 
     fn addr(&self) -> SocketAddr {
@@ -39,7 +39,9 @@ impl FirstNode {
     }
 
     fn token(&mut self) -> JoinToken {
-        self.tokens.create(self.authority.pin(), HOUR, SystemTime::now()).unwrap()
+        let (token, record) = JoinToken::create(self.authority.pin(), HOUR, SystemTime::now()).unwrap();
+        self.tokens.push(record);
+        token
     }
 
     /// Runs one join attempt, with `now` as the cluster's clock.
@@ -69,20 +71,21 @@ impl FirstNode {
 /// valid token learns whether a name is `taken`.
 fn grant(
     request: &JoinRequest,
-    tokens: &mut TokenStore,
+    tokens: &mut [TokenRecord],
     authority: &CertificateAuthority,
     taken: impl FnOnce(&str) -> bool,
     peers: Vec<String>,
     now: SystemTime,
 ) -> Result<JoinGrant, JoinRefusal> {
-    tokens.check(&request.token, now).map_err(JoinRefusal::Token)?;
+    let record = tokens.iter_mut().find(|record| record.id == request.token.id());
+    request.token.check(record.as_deref(), now).map_err(JoinRefusal::Token)?;
     if taken(&request.name) {
         return Err(JoinRefusal::NameTaken(request.name.clone()));
     }
     let certificate_pem = authority
         .sign(&request.request_der, &request.name, now)
         .map_err(|error| JoinRefusal::Signing(error.to_string()))?;
-    tokens.redeem(&request.token, now).map_err(JoinRefusal::Token)?;
+    record.unwrap().used = true;
     Ok(JoinGrant { certificate_pem, authorities_pem: authority.certificate_pem().to_owned(), peers })
 }
 
@@ -181,7 +184,7 @@ async fn a_used_or_expired_token_is_refused() {
 async fn a_token_not_issued_by_the_cluster_is_refused() {
     let mut first_node = FirstNode::new();
     let pin = first_node.authority.pin();
-    let stray = TokenStore::default().create(pin, HOUR, SystemTime::now()).unwrap();
+    let stray = JoinToken::create(pin, HOUR, SystemTime::now()).unwrap().0;
     let unknown = expect_refusal(&mut first_node, &stray, "n2", SystemTime::now()).await;
     assert_eq!(unknown, JoinRefusal::Token(TokenError::Unknown));
 }
@@ -204,7 +207,7 @@ async fn a_bad_or_taken_name_does_not_use_up_the_token() {
 #[tokio::test]
 async fn the_token_secret_is_sent_only_to_the_pinned_cluster() {
     let mut impostor = FirstNode::new();
-    let other = TokenStore::default().create(CaPin([7; 16]), HOUR, SystemTime::now()).unwrap();
+    let other = JoinToken::create(CaPin([7; 16]), HOUR, SystemTime::now()).unwrap().0;
     let error = join(impostor.addr(), &other, "n2").await.unwrap_err();
     assert!(
         matches!(
@@ -240,7 +243,7 @@ async fn a_node_without_a_join_listener_refuses_joins() {
 #[tokio::test]
 async fn the_eleventh_attempt_in_a_row_is_refused() {
     let mut first_node = FirstNode::new();
-    let stray = TokenStore::default().create(first_node.authority.pin(), HOUR, SystemTime::now()).unwrap();
+    let stray = JoinToken::create(first_node.authority.pin(), HOUR, SystemTime::now()).unwrap().0;
     for _ in 0..10 {
         expect_refusal(&mut first_node, &stray, "n2", SystemTime::now()).await;
     }

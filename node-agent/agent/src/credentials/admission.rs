@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use cluster::membership::{self, CaRotation, Membership, Role, RotationStep, Token};
+use cluster::membership::{self, Role, RotationStep, Token};
 use cluster::{ClusterHandle, Command, ProposeError, Refused, State};
 use machine::config::{self, NodeDirs};
 use machine::exit::{ExitCode, Failure, OrFail, error_chain};
@@ -13,9 +13,7 @@ use protocol::peer::{Member, SecretPem};
 use tokio::sync::mpsc;
 use transport::NodeId;
 use transport::endpoint::AgentEndpoint;
-use transport::identity::{
-    CertificateAuthority, IdentityError, NodeIdentity, TokenError, TokenStore, unix_seconds,
-};
+use transport::identity::{CertificateAuthority, JoinToken, NodeIdentity, TokenError, unix_seconds};
 use transport::join::{JoinGrant, JoinRefusal, JoinReply, JoinRequest, serve_request};
 use transport::text::Text;
 
@@ -65,16 +63,13 @@ impl JoinAuthority {
         let ca = self.require_current_ca(summary)?;
         self.check_certificate_is_current(summary)?;
         let now = SystemTime::now();
-        let mut store = TokenStore::default();
-        let token = store.create(ca.pin(), ttl, now).or_fail(summary)?;
+        let (token, record) = JoinToken::create(ca.pin(), ttl, now).or_fail(summary)?;
         let role = if server { Role::Server } else { Role::Node };
         // The field needs storage format 2, so it is set only in a cluster where it can have an effect.
         let may_become_server = may_become_server && self.state().membership.servers_wanted() > 1;
-        for record in store.records().cloned() {
-            let token = Token { record, role, further_uses, may_become_server };
-            let command = membership::Command::AddToken { now_s: unix_seconds(now), token };
-            commit_membership(&self.cluster_handle, command, summary).await?;
-        }
+        let stored = Token { record, role, further_uses, may_become_server };
+        let command = membership::Command::AddToken { now_s: unix_seconds(now), token: stored };
+        commit_membership(&self.cluster_handle, command, summary).await?;
         Ok(Response::Token { token: token.to_string(), addr: self.me.addr.to_string() })
     }
 
@@ -108,34 +103,26 @@ impl JoinAuthority {
         self.cluster_handle.state().borrow().clone()
     }
 
-    fn held_ca_keys(&self) -> Option<&CaKeys> {
-        (!self.ca_keys.is_empty()).then_some(&*self.ca_keys)
-    }
-
     /// Returns the key of the current CA for node `id`, if that is a Raft server and the servers share the key.
     pub(crate) fn ca_key_for(&self, id: NodeId) -> Option<SecretPem> {
         let state = self.state();
         if !state.membership.shares_ca_key() || !state.membership.is_server(id) {
             return None;
         }
-        self.current_ca(&self.ca_keys).ok().map(|ca| SecretPem(ca.key_pem()))
-    }
-
-    fn require_ca_keys(&self, summary: &str) -> Result<&CaKeys, Failure> {
-        self.held_ca_keys().ok_or_else(|| {
-            let reason = "this node does not have the cluster's CA key";
-            Failure::new(ExitCode::NotAllowed, summary, reason)
-                .with_advice("run this on the node where `homing init` was run, or on another Raft server")
-        })
+        self.current_ca().ok().map(|ca| SecretPem(ca.key_pem()))
     }
 
     fn require_current_ca(&self, summary: &str) -> Result<Arc<CertificateAuthority>, Failure> {
-        self.current_ca(self.require_ca_keys(summary)?)
-            .map_err(|reason| Failure::new(ExitCode::Failed, summary, reason))
+        if self.ca_keys.is_empty() {
+            let reason = "this node does not have the cluster's CA key";
+            return Err(Failure::new(ExitCode::NotAllowed, summary, reason)
+                .with_advice("run this on the node where `homing init` was run, or on another Raft server"));
+        }
+        self.current_ca().map_err(|reason| Failure::new(ExitCode::Failed, summary, reason))
     }
 
-    fn current_ca(&self, keys: &CaKeys) -> Result<Arc<CertificateAuthority>, SigningError> {
-        keys.current_ca(self.state().membership.ca_rotation())
+    fn current_ca(&self) -> Result<Arc<CertificateAuthority>, SigningError> {
+        self.ca_keys.current_ca(self.state().membership.ca_rotation())
     }
 
     /// Fails during a CA rotation until this node has its certificate from the new CA. A join token contains the
@@ -159,30 +146,26 @@ impl JoinAuthority {
     pub(crate) async fn start_ca_rotation(&self) -> Result<Response, Failure> {
         let summary = "cannot rotate the cluster's CA";
         self.require_current_ca(summary)?;
-        let new_ca = self.require_ca_keys(summary)?.create_successor(&self.cluster_name).or_fail(summary)?;
+        let new_ca = self.ca_keys.create_successor(&self.cluster_name).or_fail(summary)?;
         let authority_pem = new_ca.certificate_pem().to_owned();
         commit_membership(&self.cluster_handle, membership::Command::Rotate { authority_pem }, summary)
             .await?;
         Ok(Response::Ack)
     }
 
-    /// Deletes the key of a CA that has been replaced, if this node has it.
-    pub(crate) fn delete_replaced_ca(&self, rotation: &CaRotation) -> Result<(), IdentityError> {
-        self.ca_keys.delete_replaced(rotation)
-    }
-
     /// Handles a join request. Signs first and commits the member afterwards: an undelivered certificate is harmless,
     /// and a delivered one then always belongs to a member.
     async fn handle_join(&self, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
-        let Some(keys) = self.held_ca_keys() else {
+        if self.ca_keys.is_empty() {
             return Err(JoinRefusal::Signing("this node does not have the cluster's CA key".into()));
-        };
+        }
         if request.token.is_for_renewal() {
-            return self.renew_expired_member(keys, request);
+            return self.renew_expired_member(request);
         }
         let now = SystemTime::now();
-        let tokens = token_store(&self.state().membership);
-        tokens.check(&request.token, now).map_err(JoinRefusal::Token)?;
+        let record =
+            self.state().membership.tokens().get(&request.token.id()).map(|token| token.record.clone());
+        request.token.check(record.as_ref(), now).map_err(JoinRefusal::Token)?;
         let format = self.cluster_handle.format();
         if request.format < format {
             // Every release can decode this variant, and prints its text.
@@ -197,36 +180,36 @@ impl JoinAuthority {
             .map_err(|reason| JoinRefusal::Signing(Text::from(reason.to_string()).into()))?;
 
         let sign = || {
-            let ca = self.current_ca(keys).map_err(signing_refusal)?;
+            let ca = self.current_ca().map_err(signing_refusal)?;
             ca.sign(&request.request_der, &request.name, now).map_err(signing_refusal)
         };
         let id = NodeIdentity::id_from_certificate(&sign()?).map_err(signing_refusal)?;
         let admit = membership::Command::Admit { token: request.token.id(), id, name: request.name.clone() };
         self.cluster_handle.propose(Command::Membership(admit)).await.map_err(join_refusal)?;
         self.cluster_handle.node_formats().set(id, request.format);
-        let server = self.state().membership.nodes().get(&id).is_some_and(|node| node.role == Role::Server);
+        let server = self.state().membership.is_server(id);
         let peers = self.join_info(server).to_lines();
         // Sign again: the CA may have been rotated before the commit. Any later rotation step waits for the new node.
-        let authorities_pem = keys.trusted_pem(self.state().membership.ca_rotation());
+        let authorities_pem = self.ca_keys.trusted_pem(self.state().membership.ca_rotation());
         Ok(JoinGrant { certificate_pem: sign()?, authorities_pem, peers })
     }
 
     /// Issues a new certificate to a member whose certificate has expired, and which can authenticate only with its
     /// key.
-    fn renew_expired_member(&self, keys: &CaKeys, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
-        let ca = self.current_ca(keys).map_err(signing_refusal)?;
+    fn renew_expired_member(&self, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
+        let ca = self.current_ca().map_err(signing_refusal)?;
 
         let draft = ca.sign(&request.request_der, &request.name, SystemTime::now());
         let id = NodeIdentity::id_from_certificate(&draft.map_err(signing_refusal)?);
         let id = id.map_err(signing_refusal)?;
         let certificate_pem = self.renew_certificate(id, &request.request_der).map_err(signing_refusal)?;
-        let authorities_pem = keys.trusted_pem(self.state().membership.ca_rotation());
+        let authorities_pem = self.ca_keys.trusted_pem(self.state().membership.ca_rotation());
         Ok(JoinGrant { certificate_pem, authorities_pem, peers: Vec::new() })
     }
 
     /// Returns whether this node has the key of the current CA.
     pub(crate) fn has_ca_key(&self) -> bool {
-        self.current_ca(&self.ca_keys).is_ok()
+        self.current_ca().is_ok()
     }
 
     /// Issues a new certificate to an authenticated member, for the same key and the name in the replicated state.
@@ -234,10 +217,12 @@ impl JoinAuthority {
     /// # Errors
     /// Fails if this node does not have the CA key, `id` is not a member, or the request is for another key.
     pub(crate) fn renew_certificate(&self, id: NodeId, request_der: &[u8]) -> Result<String, SigningError> {
-        let keys = self.held_ca_keys().ok_or(SigningError::NoCaKey)?;
+        if self.ca_keys.is_empty() {
+            return Err(SigningError::NoCaKey);
+        }
         let state = self.state();
         let node = state.membership.nodes().get(&id).ok_or(SigningError::NotMember)?;
-        let ca = keys.current_ca(state.membership.ca_rotation())?;
+        let ca = self.ca_keys.current_ca(state.membership.ca_rotation())?;
         let certificate_pem = ca.sign(request_der, &node.name, SystemTime::now())?;
         match NodeIdentity::id_from_certificate(&certificate_pem) {
             Ok(certified) if certified == id => Ok(certificate_pem),
@@ -253,10 +238,6 @@ impl JoinAuthority {
         let node_count = Some(self.state().membership.nodes().len());
         JoinInfo { cluster_name: self.cluster_name.clone(), members, is_raft_server: server, node_count }
     }
-}
-
-fn token_store(membership: &Membership) -> TokenStore {
-    TokenStore::from_records(membership.tokens().values().map(|token| token.record.clone()))
 }
 
 fn signing_refusal(error: impl std::error::Error) -> JoinRefusal {

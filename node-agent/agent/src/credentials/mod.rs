@@ -7,6 +7,7 @@ use std::time::Instant;
 use protocol::peer::Member;
 use protocol::view::{EventKind, EventLevel};
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use transport::NodeId;
 use transport::identity::NodeIdentity;
 use transport::text::Text;
@@ -15,7 +16,6 @@ use crate::event::Event;
 use crate::log::{EventSubject, LogEntry};
 use admission::JoinAuthority;
 use certificate::CertRenewalState;
-use sharing::KeySharing;
 
 pub(super) mod admission;
 mod ca;
@@ -33,7 +33,10 @@ pub(super) struct Credentials {
     /// The certificate that this node presents to peers.
     pub(super) identity: NodeIdentity,
     renewal: CertRenewalState,
-    sharing: KeySharing,
+    /// Fetches or deletes this node's copy of the CA key.
+    key_task: Option<JoinHandle<()>>,
+    /// Whether the peers were last informed that this node has the CA key.
+    is_key_advertised: bool,
     /// Signs certificates for other nodes, if this node has the CA key.
     pub(super) join_authority: JoinAuthority,
     me: NodeId,
@@ -57,7 +60,8 @@ impl Credentials {
         Credentials {
             identity,
             renewal,
-            sharing: KeySharing::new(admitter.has_ca_key()),
+            key_task: None,
+            is_key_advertised: admitter.has_ca_key(),
             join_authority: admitter,
             me: me.id,
             name: me.name.clone(),

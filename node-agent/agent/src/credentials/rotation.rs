@@ -37,7 +37,7 @@ impl Credentials {
             }
             RotationStep::Trust | RotationStep::PresentNew => self.confirm_rotation_step(rotation, handle),
             RotationStep::DistrustOld => {
-                if let Err(error) = self.join_authority.delete_replaced_ca(rotation) {
+                if let Err(error) = self.join_authority.ca_keys.delete_replaced(rotation) {
                     tracing::error!("cannot delete the key of the previous CA: {}", error_chain(&error));
                 }
             }

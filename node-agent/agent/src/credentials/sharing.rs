@@ -8,7 +8,7 @@ use std::sync::Arc;
 use cluster::membership::Membership;
 use machine::exit::error_chain;
 use protocol::peer::{PeerRequest, PeerResponse, SecretPem};
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::spawn_blocking;
 use transport::endpoint::Connection;
 use transport::identity::CertificateAuthority;
 
@@ -16,23 +16,9 @@ use super::Credentials;
 use super::ca::CaKeys;
 use crate::peers::{self, Peers};
 
-/// Progress of fetching or deleting this node's copy of the CA key.
-#[derive(Debug)]
-pub(super) struct KeySharing {
-    task: Option<JoinHandle<()>>,
-    /// Whether the peers were last informed that this node has the key.
-    is_advertised: bool,
-}
-
-impl KeySharing {
-    pub(super) fn new(has_ca_key: bool) -> KeySharing {
-        KeySharing { task: None, is_advertised: has_ca_key }
-    }
-}
-
 impl Credentials {
     fn match_key_to_role(&mut self, membership: &Membership, peers: &Peers) {
-        let is_busy = self.sharing.task.as_ref().is_some_and(|task| !task.is_finished());
+        let is_busy = self.key_task.as_ref().is_some_and(|task| !task.is_finished());
         // During a rotation, only the node that started it has the new key.
         if is_busy || !membership.shares_ca_key() || membership.is_ca_rotating() {
             return;
@@ -45,12 +31,12 @@ impl Credentials {
             let rotated_pem = membership.ca_rotation().map(|rotation| rotation.authority_pem.clone());
             let is_first = rotated_pem.is_none();
             let certificate_pem = rotated_pem.unwrap_or_else(|| self.identity.trusted_cas_pem().to_owned());
-            self.sharing.task = Some(tokio::spawn(fetch_key(holders, certificate_pem, is_first, keys)));
+            self.key_task = Some(tokio::spawn(fetch_key(holders, certificate_pem, is_first, keys)));
         } else if membership.demoted().contains(&self.me) && keys.has_files() {
             let is_held_elsewhere =
                 servers().filter_map(|id| peers.get(id)).any(|peer| peer.has_ca_key && peer.is_connected());
             if is_held_elsewhere || !has_key {
-                self.sharing.task = Some(spawn_blocking(move || delete_keys(&keys)));
+                self.key_task = Some(spawn_blocking(move || delete_keys(&keys)));
             }
         }
     }
@@ -62,7 +48,7 @@ impl Credentials {
             self.match_key_to_role(membership, peers);
         }
         let has_key = self.join_authority.has_ca_key();
-        std::mem::replace(&mut self.sharing.is_advertised, has_key) != has_key
+        std::mem::replace(&mut self.is_key_advertised, has_key) != has_key
     }
 }
 

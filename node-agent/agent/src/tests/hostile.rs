@@ -11,7 +11,7 @@ use protocol::view::{EventLevel, LoggedEvent};
 use tokio::task::JoinHandle;
 use transport::channel::StreamKind;
 use transport::endpoint::{AgentEndpoint, Connection};
-use transport::identity::{CaPin, TokenStore};
+use transport::identity::{CaPin, JoinToken};
 use transport::join::join;
 use transport::version::Versions;
 use transport::wire::STRING_BYTES_MAX;
@@ -255,7 +255,7 @@ async fn oversized_texts_do_not_break_connections() {
         ));
     }
     let now = SystemTime::now();
-    let token = TokenStore::default().create(fixture.pin, Duration::from_secs(60), now).unwrap();
+    let token = JoinToken::create(fixture.pin, Duration::from_secs(60), now).unwrap().0;
     join(fixture.alpha.addr, &token, &long).await.unwrap_err();
     let refused = async {
         loop {
