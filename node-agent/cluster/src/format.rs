@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use transport::NodeId;
 pub use transport::wire::stored::StorageFormat;
 
-use crate::membership::{self, Membership, Role, RotationStep};
-use crate::queue::{self, AttemptEnd, Home, JobSpec, ProgramSpec, Restart};
+use crate::membership::{self, Membership};
+use crate::queue::{self, JobSpec};
 use crate::{Command, Refused, drain};
 
 /// The command that raises the cluster's storage format.
@@ -79,30 +79,45 @@ impl Command {
     /// Returns the oldest storage format that can express this command.
     #[must_use]
     pub fn required_format(&self) -> StorageFormat {
+        use membership::Command::{
+            AddToken, Admit, Bootstrap, ConfirmDemotion, ConfirmRotationStep, Demote, Promote, Remove,
+            Retire, RevokeToken, Rotate, SetAddress,
+        };
+        use queue::Command::{
+            AwaitHome, Cancel, CancelWaiting, Claim, ClaimWithMemory, Configure, DeclareDevices, Ended,
+            GuestCpu, Hold, MoveMemory, Resume, Started, Submit, SuspendRefused, Suspended, Unclaim, Update,
+            UsedStoredScript,
+        };
+        // There is no wildcard, so that a new command does not compile without a format.
         match self {
             Command::RaiseFormat(raise) => raise.format.max(StorageFormat::V2),
+            Command::Queue(Configure(changes)) => queue::SettingChange::required_format(changes),
             Command::Queue(
-                queue::Command::UsedStoredScript { .. }
-                | queue::Command::ClaimWithMemory { .. }
-                | queue::Command::MoveMemory { .. }
-                | queue::Command::AwaitHome { .. }
-                | queue::Command::Update { .. }
-                | queue::Command::Suspended { .. }
-                | queue::Command::SuspendRefused { .. }
-                | queue::Command::CancelWaiting { .. },
+                UsedStoredScript { .. }
+                | ClaimWithMemory { .. }
+                | MoveMemory { .. }
+                | AwaitHome { .. }
+                | Update { .. }
+                | Suspended { .. }
+                | SuspendRefused { .. }
+                | CancelWaiting { .. },
             ) => StorageFormat::V3,
             Command::Drain(drain::Command::Start { drain, .. }) if drain.suspends_jobs => StorageFormat::V3,
-            Command::Queue(queue::Command::Submit(new)) if !is_default(&new.spec.options) => {
-                StorageFormat::V3
+            Command::Queue(Submit(new)) if !is_default(&new.spec.options) => StorageFormat::V3,
+            Command::Queue(Ended { usage, .. }) if usage.gain_basis.is_some() => StorageFormat::V3,
+            Command::Queue(DeclareDevices { .. } | GuestCpu { .. } | Unclaim { .. })
+            | Command::Membership(Promote { .. } | Demote { .. } | ConfirmDemotion { .. }) => {
+                StorageFormat::V2
             }
-            Command::Queue(queue::Command::Configure(changes)) => {
-                queue::SettingChange::required_format(changes)
+            // Format 1 has these commands, and all variants of the enums in them.
+            Command::Drain(drain::Command::Start { .. } | drain::Command::Stop { .. })
+            | Command::Queue(Submit(_) | Claim { .. } | Started { .. } | Ended { .. })
+            | Command::Queue(Hold { .. } | Resume { .. } | Cancel { .. })
+            | Command::Membership(Bootstrap { .. } | AddToken { .. } | RevokeToken { .. } | Admit { .. })
+            | Command::Membership(SetAddress { .. } | Remove { .. } | Retire { .. })
+            | Command::Membership(Rotate { .. } | ConfirmRotationStep { .. }) => {
+                StorageFormat::for_fields_of(self)
             }
-            Command::Queue(queue::Command::Ended { usage, .. }) if usage.gain_basis.is_some() => {
-                StorageFormat::V3
-            }
-            _ if has_format_1_variants(self) => StorageFormat::for_fields_of(self),
-            _ => StorageFormat::V2,
         }
     }
 }
@@ -111,10 +126,7 @@ impl JobSpec {
     /// Returns the oldest storage format that can express this description.
     #[must_use]
     pub fn required_format(&self) -> StorageFormat {
-        if !is_default(&self.options) {
-            return StorageFormat::V3;
-        }
-        if is_format_1_spec(self) { StorageFormat::for_fields_of(self) } else { StorageFormat::V2 }
+        if is_default(&self.options) { StorageFormat::for_fields_of(self) } else { StorageFormat::V3 }
     }
 }
 
@@ -122,64 +134,6 @@ impl JobSpec {
 #[must_use]
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
-}
-
-/// Returns whether format 1 has every enum variant in the command. The lists here never change.
-fn has_format_1_variants(command: &Command) -> bool {
-    if let Command::Membership(command) = command {
-        return is_format_1_membership_command(command);
-    }
-    if let Command::Queue(command) = command {
-        return is_format_1_queue_command(command);
-    }
-    matches!(command, Command::Drain(drain::Command::Start { .. } | drain::Command::Stop { .. }))
-}
-
-fn is_format_1_membership_command(command: &membership::Command) -> bool {
-    use membership::Command::{
-        AddToken, Admit, Bootstrap, ConfirmRotationStep, Remove, Retire, RevokeToken, Rotate, SetAddress,
-    };
-    let is_format_1_role = |role: Role| [Role::Node, Role::Server].contains(&role);
-    match command {
-        Bootstrap { nodes, tokens, .. } => {
-            let node_roles = nodes.iter().map(|(_, node)| node.role);
-            node_roles.chain(tokens.iter().map(|token| token.role)).all(is_format_1_role)
-        }
-        AddToken { token, .. } => is_format_1_role(token.role),
-        ConfirmRotationStep { step, .. } => {
-            [RotationStep::Trust, RotationStep::PresentNew, RotationStep::DistrustOld].contains(step)
-        }
-        _ => matches!(
-            command,
-            RevokeToken { .. }
-                | Admit { .. }
-                | SetAddress { .. }
-                | Remove { .. }
-                | Rotate { .. }
-                | Retire { .. }
-        ),
-    }
-}
-
-fn is_format_1_queue_command(command: &queue::Command) -> bool {
-    use AttemptEnd::{Cancelled, Exit, Lost, NotStarted, Signal, TimeLimit};
-    use queue::Command::{Cancel, Claim, Ended, Hold, Resume, Started, Submit};
-    match command {
-        Submit(submission) => is_format_1_spec(&submission.spec),
-        Ended { end, .. } => {
-            matches!(
-                end,
-                Exit(_) | Signal(_) | TimeLimit | NotStarted { .. } | Cancelled { .. } | Lost { .. }
-            )
-        }
-        _ => matches!(command, Claim { .. } | Started { .. } | Hold { .. } | Resume { .. } | Cancel { .. }),
-    }
-}
-
-fn is_format_1_spec(spec: &JobSpec) -> bool {
-    matches!(spec.program, ProgramSpec::Command(_) | ProgramSpec::Lines(_))
-        && matches!(spec.home, Home::Node(_) | Home::Any)
-        && [Restart::Never, Restart::Always].contains(&spec.restart)
 }
 
 #[cfg(test)]

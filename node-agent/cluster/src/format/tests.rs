@@ -1,8 +1,8 @@
 use transport::wire;
 
 use super::*;
-use crate::membership::Node;
-use crate::queue::{JobOwner, Submission};
+use crate::membership::{Node, Role};
+use crate::queue::{Home, JobOwner, Submission};
 use crate::raft::decode_state;
 use crate::{Proposal, ProposalId, ProposeError, Reply, State, in_memory};
 
