@@ -24,29 +24,6 @@ where
     Ok(BTreeMap::<K, V>::deserialize(deserializer)?.into_iter().collect())
 }
 
-/// Encodes a map of `Arc`s like a map of plain values.
-pub(crate) mod of_arcs {
-    use std::collections::BTreeMap;
-    use std::sync::Arc;
-
-    use imbl::OrdMap;
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    pub(crate) fn serialize<V: Serialize, S: Serializer>(
-        map: &OrdMap<u64, Arc<V>>,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(map.iter().map(|(key, value)| (key, &**value)))
-    }
-
-    pub(crate) fn deserialize<'de, V: Deserialize<'de>, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<OrdMap<u64, Arc<V>>, D::Error> {
-        let map = BTreeMap::<u64, V>::deserialize(deserializer)?;
-        Ok(map.into_iter().map(|(key, value)| (key, Arc::new(value))).collect())
-    }
-}
-
 /// Encodes a sequence whose copies share their unchanged parts like a `Vec`.
 pub(crate) mod sequence {
     use imbl::Vector;

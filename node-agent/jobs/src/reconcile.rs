@@ -230,7 +230,8 @@ impl AttemptReconciler {
 
     /// Records a changed time limit for the job's parent, which reads it each second.
     async fn pass_time_limit(&self, state: &RecordState) -> Result<(), ReconcileError> {
-        if !self.job.has_new_time_limit() || matches!(state, RecordState::Absent | RecordState::Ended(_)) {
+        if !self.job.marks.has_new_time_limit || matches!(state, RecordState::Absent | RecordState::Ended(_))
+        {
             return Ok(());
         }
         let limit_ms = self.job.spec.time_limit_ms;

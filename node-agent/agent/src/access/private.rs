@@ -1,7 +1,5 @@
 //! Text that only its owner and root may read: arguments, file names, and reasons that contain them.
 
-use std::fmt;
-
 use cluster::queue::Job;
 use machine::accounts::known_user_name;
 use machine::procfs::Process;
@@ -45,7 +43,8 @@ impl Owner {
 }
 
 /// A value that cannot be printed or sent until it has been revealed to a caller.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Private({owner:?})")]
 pub(crate) struct Private<T> {
     owner: Owner,
     value: T,
@@ -59,12 +58,6 @@ impl<T> Private<T> {
     /// Returns the value if the caller is its owner or root.
     pub(crate) fn reveal(&self, caller: Caller) -> Option<&T> {
         self.owner.trusts(caller).then_some(&self.value)
-    }
-}
-
-impl<T> fmt::Debug for Private<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Private({:?})", self.owner)
     }
 }
 

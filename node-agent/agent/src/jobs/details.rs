@@ -216,7 +216,7 @@ impl<'a> DetailsBuilder<'a> {
             (None, Some(task)) if task.must_stop() => DetailedState::Stopping,
             (None, Some(_)) => DetailedState::Running,
             _ if job.stored_task(index).and_then(Task::suspension).is_some() => DetailedState::Suspended,
-            _ if job.is_held_by_root() => DetailedState::HeldByRoot,
+            _ if job.marks.is_held_by_root => DetailedState::HeldByRoot,
             _ if job.held => DetailedState::Held,
             _ if !job.waits_for.is_empty() || self.waiting_singletons.contains_key(&job.id) => {
                 DetailedState::Dependent

@@ -324,7 +324,7 @@ impl Jobs {
     ) {
         let local = self.local_tasks.entry(task).or_default();
         let earlier_limit_ms = std::mem::replace(&mut local.time_limit_ms, job.spec.time_limit_ms);
-        local.needs_reconciling |= job.has_new_time_limit() && earlier_limit_ms != job.spec.time_limit_ms;
+        local.needs_reconciling |= job.marks.has_new_time_limit && earlier_limit_ms != job.spec.time_limit_ms;
         let current = Some((attempt, desired.unwrap_or(DesiredState::Running { is_pid_reported: false })));
         if local.is_reconciling {
             local.needs_reconciling |= local.last_reconciled != current;

@@ -56,7 +56,7 @@ impl Peers {
 
     /// Returns whether SWIM has declared a member dead and it is not reporting to this node.
     pub(crate) fn is_dead(&self, node: NodeNumber) -> bool {
-        self.swim.liveness(node) == Some(Liveness::Dead) && !self.has_recent_report(node)
+        self.swim.liveness(node) == Some(Liveness::Down) && !self.has_recent_report(node)
     }
 
     fn has_any_recent_report(&self) -> bool {
@@ -77,7 +77,7 @@ fn derive_node_state(connected: bool, silence: Option<Duration>, verdict: Option
     match verdict {
         // A node that is reporting is alive, regardless of SWIM's verdict.
         _ if connected && reported_within(SUSPECT_AFTER_SILENCE) => NodeState::Ok,
-        Some(Liveness::Dead) => NodeState::Lost,
+        Some(Liveness::Down) => NodeState::Lost,
         Some(Liveness::Suspect) => NodeState::Suspect,
         _ if reported_within(LOST_AFTER_SILENCE) || connected && silence.is_none() => NodeState::Suspect,
         Some(Liveness::Alive) => NodeState::Unreached,
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn own_observations_override_the_swim_verdict() {
-        let verdicts = [None, Some(Liveness::Alive), Some(Liveness::Suspect), Some(Liveness::Dead)];
+        let verdicts = [None, Some(Liveness::Alive), Some(Liveness::Suspect), Some(Liveness::Down)];
         let states = |connected, silence_s: Option<u64>| {
             verdicts.map(|verdict| derive_node_state(connected, silence_s.map(Duration::from_secs), verdict))
         };

@@ -25,7 +25,7 @@ impl Queue {
     pub fn shorter_time_limit_of_hook(&self, hook: &Job) -> Option<u64> {
         hook.hooked_job()?;
         // A limit that has been chosen for the hook itself replaces that of its job.
-        let inherited = self.ended_spec(hook).filter(|_| !hook.has_new_time_limit());
+        let inherited = self.ended_spec(hook).filter(|_| !hook.marks.has_new_time_limit);
         let limits = [
             inherited.and_then(|spec| spec.time_limit_ms),
             self.settings.rules.longest_time_limit_of(hook.owner.uid),

@@ -87,18 +87,21 @@ pub struct Job {
     pub(super) array_usage: Option<Box<UsageRecord>>,
     /// The state that needs storage format 3.
     #[serde(default, with = "added", skip_serializing_if = "crate::format::is_default")]
-    pub(super) marks: JobMarks,
+    pub marks: JobMarks,
 }
 
 /// The part of a job's state that release 0.2.0 lacks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct JobMarks {
-    /// Number of tasks that have run the stored script.
-    pub(super) stored_script_tasks: u32,
-    pub(super) is_held_by_root: bool,
-    pub(super) has_new_time_limit: bool,
+pub struct JobMarks {
+    /// Number of tasks that have run the stored script instead of its file.
+    pub stored_script_tasks: u32,
+    /// Whether only root may release the job's hold.
+    pub is_held_by_root: bool,
+    /// Whether the time limit has changed since the submission.
+    pub has_new_time_limit: bool,
+    /// Whether the job is held because it may have run between a backup and its restore.
     #[serde(default, skip_serializing_if = "crate::format::is_default")]
-    pub(super) is_held_by_restore: bool,
+    pub is_held_by_restore: bool,
 }
 
 /// The state of one task of a job.

@@ -8,19 +8,20 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use policy::balance::NodeNumber;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
-/// The resource usage of all attempts that have ended.
+/// The resource usage of all attempts that have ended. Each change of the queue makes a copy of it, so its maps are
+/// copied on write.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
     /// Periods by their start, in milliseconds since the Unix epoch.
-    periods: Shared<BTreeMap<u64, Shared<Period>>>,
+    periods: Arc<BTreeMap<u64, Arc<Period>>>,
     /// Names of the nodes that have left the cluster.
-    former_nodes: Shared<BTreeMap<NodeNumber, String>>,
+    former_nodes: Arc<BTreeMap<NodeNumber, String>>,
 }
 
 /// The totals of one period, by user ID and node.
-type Period = BTreeMap<u32, Shared<BTreeMap<NodeNumber, Totals>>>;
+type Period = BTreeMap<u32, Arc<BTreeMap<NodeNumber, Totals>>>;
 
 /// Sums over attempts. CPU time counts at the node that did the work, and everything else at the attempt's home.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,7 +91,7 @@ impl Ledger {
     }
 
     pub(super) fn remember_name(&mut self, node: NodeNumber, name: String) {
-        self.former_nodes.make_mut().insert(node, name);
+        Arc::make_mut(&mut self.former_nodes).insert(node, name);
     }
 
     pub(super) fn add(&mut self, at_unix_ms: u64, uid: u32, node: NodeNumber, totals: &Totals) {
@@ -102,15 +103,15 @@ impl Ledger {
     }
 
     fn add_to_period(&mut self, start: u64, uid: u32, node: NodeNumber, totals: &Totals) {
-        let period = self.periods.make_mut().entry(start).or_default().make_mut();
-        period.entry(uid).or_default().make_mut().entry(node).or_default().merge(totals);
+        let period = Arc::make_mut(Arc::make_mut(&mut self.periods).entry(start).or_default());
+        Arc::make_mut(period.entry(uid).or_default()).entry(node).or_default().merge(totals);
     }
 
     fn make_room(&mut self) {
         while (self.periods.len() >= PERIODS_MAX || self.row_count() >= ROWS_MAX)
             && let Some((from, into)) = self.next_merge()
         {
-            let period = self.periods.make_mut().remove(&from).unwrap_or_default();
+            let period = Arc::make_mut(&mut self.periods).remove(&from).unwrap_or_default();
             for (uid, node, totals) in rows(&period) {
                 self.add_to_period(into, uid, node, totals);
             }
@@ -141,29 +142,6 @@ fn rows(period: &Period) -> impl Iterator<Item = (u32, NodeNumber, &Totals)> {
 #[must_use]
 pub fn hour_start(unix_ms: u64) -> u64 {
     unix_ms - unix_ms % HOUR_MS
-}
-
-/// A copy-on-write value that is encoded like a plain one. Each change of the queue makes a copy of it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, derive_more::Deref)]
-#[deref(forward)]
-struct Shared<T>(Arc<T>);
-
-impl<T: Clone> Shared<T> {
-    fn make_mut(&mut self) -> &mut T {
-        Arc::make_mut(&mut self.0)
-    }
-}
-
-impl<T: Serialize> Serialize for Shared<T> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        T::serialize(&self.0, serializer)
-    }
-}
-
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Shared<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Shared<T>, D::Error> {
-        T::deserialize(deserializer).map(|value| Shared(Arc::new(value)))
-    }
 }
 
 const HOUR_MS: u64 = 3_600_000;

@@ -53,7 +53,7 @@ impl Queue {
             failed_count: 0,
             spec_bytes,
             array_usage: None,
-            marks: super::job::JobMarks::default(),
+            marks: super::JobMarks::default(),
         };
         let user = self.users.entry(job.owner.uid).or_default();
         user.unfinished_count += 1;

@@ -69,7 +69,8 @@ pub use device::SHAREABLE_OUTPUT_PATHS;
 pub use end_hook::END_HOOK_TIME_LIMIT_MS;
 pub use gain::{GainBasis, RunCoverage, RunObstacle};
 pub use job::{
-    AttemptEnd, CANCELLED_EXIT_CODE, Job, JobOwner, TIME_LIMIT_EXIT_CODE, Task, TaskId, TaskMarks, TaskState,
+    AttemptEnd, CANCELLED_EXIT_CODE, Job, JobMarks, JobOwner, TIME_LIMIT_EXIT_CODE, Task, TaskId, TaskMarks,
+    TaskState,
 };
 pub use ledger::{Ledger, ReservedTime, Totals, hour_start};
 pub use memory::{GuestReservation, HomeWait, MemoryPlace};
@@ -95,7 +96,7 @@ pub use usage::{AttemptUsage, RecordedAttempt, UsageRecord};
 pub struct Queue {
     /// Jobs by number. They are shared between copies of the queue, because each change makes a copy and most jobs stay
     /// unchanged.
-    #[serde(with = "crate::shared_map::of_arcs")]
+    #[serde(with = "crate::shared_map")]
     jobs: OrdMap<u64, Arc<Job>>,
     /// The highest number that a job or one of its tasks has taken.
     last_job_id: u64,
@@ -317,7 +318,7 @@ impl Queue {
         if held && job.waiting_count() == 0 {
             return Err(Refused::NoWaitingTasks { job: id });
         }
-        if !held && uid != 0 && job.is_held_by_root() {
+        if !held && uid != 0 && job.marks.is_held_by_root {
             return Err(Refused::OnlyRoot { job: id, what: "lift its hold of".to_owned() });
         }
         if let Some(job) = self.job_mut(id) {

@@ -1,17 +1,18 @@
 //! A job's list of node names.
 
 use std::collections::HashSet;
-use std::ops::Deref;
 use std::sync::Arc;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 
 /// Node names, in which each appears once.
 ///
 /// Releases up to 0.3.0 accept any number of repeats. The stored form keeps them, because the size of a job must be the
 /// same on every node. No reader pays for them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, derive_more::Deref, Deserialize)]
+#[serde(from = "Vec<String>")]
 pub struct NodeList {
+    #[deref(forward)]
     distinct: Vec<String>,
     /// The submitted list, if it repeats a name.
     with_repeats: Option<Arc<[String]>>,
@@ -34,14 +35,6 @@ impl NodeList {
     }
 }
 
-impl Deref for NodeList {
-    type Target = [String];
-
-    fn deref(&self) -> &[String] {
-        &self.distinct
-    }
-}
-
 impl From<Vec<String>> for NodeList {
     fn from(names: Vec<String>) -> NodeList {
         let mut seen = HashSet::new();
@@ -59,12 +52,6 @@ impl FromIterator<String> for NodeList {
 impl Serialize for NodeList {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.submitted().serialize(serializer)
-    }
-}
-
-impl<'de> Deserialize<'de> for NodeList {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<NodeList, D::Error> {
-        Vec::<String>::deserialize(deserializer).map(NodeList::from)
     }
 }
 

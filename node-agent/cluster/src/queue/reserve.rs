@@ -6,20 +6,12 @@
 use super::{BYTES_MAX, JOBS_MAX, Queue, Submission};
 
 /// An amount of the job queue's capacity: a number of jobs and their size in the replicated state.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, derive_more::Add)]
 pub struct QueueUsage {
     /// Number of unfinished jobs.
     pub jobs: usize,
     /// Total size of those jobs.
     pub bytes: usize,
-}
-
-impl std::ops::Add for QueueUsage {
-    type Output = QueueUsage;
-
-    fn add(self, other: QueueUsage) -> QueueUsage {
-        QueueUsage { jobs: self.jobs + other.jobs, bytes: self.bytes + other.bytes }
-    }
 }
 
 impl QueueUsage {

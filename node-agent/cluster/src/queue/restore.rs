@@ -33,14 +33,6 @@ impl Queue {
     }
 }
 
-impl Job {
-    /// Returns whether the job is held because it may have run between a backup and its restore.
-    #[must_use]
-    pub fn is_held_by_restore(&self) -> bool {
-        self.marks.is_held_by_restore
-    }
-}
-
 /// The job numbers that a restore skips: at least, and for each second of the backup's age.
 const SKIPPED_JOB_NUMBERS_MIN: u64 = 1_000_000;
 const SKIPPED_JOB_NUMBERS_PER_S: u64 = 100;

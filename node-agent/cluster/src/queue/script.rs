@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 
-use super::{Job, JobSpec, OsBytes, ProgramSpec, Queue, Refused, SpecError, TaskId};
+use super::{JobSpec, OsBytes, ProgramSpec, Queue, Refused, SpecError, TaskId};
 
 /// A script as it was submitted. A task runs this text if the script's file no longer has it.
 #[derive(Clone, derive_more::Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,14 +39,6 @@ impl JobSpec {
             }
             _ => Ok(()),
         }
-    }
-}
-
-impl Job {
-    /// Returns the number of tasks that have run the stored script instead of its file.
-    #[must_use]
-    pub fn stored_script_task_count(&self) -> u32 {
-        self.marks.stored_script_tasks
     }
 }
 

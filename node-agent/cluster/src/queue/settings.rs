@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{GPU_RESOURCE, JobSpec, Queue, SubmissionRules};
+use super::{JobSpec, Queue, SubmissionRules};
 use crate::StorageFormat;
 
 /// The settings of the queue.
@@ -108,10 +108,9 @@ impl UserLoad {
     /// Returns this load with one more task of a job.
     #[must_use]
     pub fn with_task(self, spec: &JobSpec) -> UserLoad {
-        let gpus = spec.resources.get(GPU_RESOURCE).copied().unwrap_or(0);
         UserLoad {
             cpus: self.cpus.saturating_add(spec.cpus.max(1).into()),
-            gpus: self.gpus.saturating_add(gpus.into()),
+            gpus: self.gpus.saturating_add(spec.gpu_count().into()),
             memory_bytes: self.memory_bytes.saturating_add(spec.memory_bytes),
         }
     }

@@ -127,7 +127,7 @@ impl Queue {
             JobChange::Requeue(_) | JobChange::Suspend if job.spec.options.console_port.is_some() => {
                 return Err(invalid("it is interactive"));
             }
-            JobChange::Suspend if uid != 0 && job.is_held_by_root() => {
+            JobChange::Suspend if uid != 0 && job.marks.is_held_by_root => {
                 return Err(only_root("change its hold of"));
             }
             JobChange::Suspend => job.request_suspension(uid),
@@ -155,20 +155,8 @@ fn invalid(why: impl ToString) -> Refused {
 }
 
 impl Job {
-    /// Returns whether only root may release the job's hold.
-    #[must_use]
-    pub fn is_held_by_root(&self) -> bool {
-        self.marks.is_held_by_root
-    }
-
     pub(super) fn lift_hold(&mut self) {
         (self.held, self.marks.is_held_by_root, self.marks.is_held_by_restore) = (false, false, false);
-    }
-
-    /// Returns whether the time limit has changed since the submission.
-    #[must_use]
-    pub fn has_new_time_limit(&self) -> bool {
-        self.marks.has_new_time_limit
     }
 
     /// Returns whether the job's tasks may start at this time.

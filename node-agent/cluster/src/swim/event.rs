@@ -38,14 +38,3 @@ pub enum Action {
     /// A node was declared dead.
     Died(NodeNumber),
 }
-
-/// Liveness of a node according to SWIM.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Liveness {
-    /// At least one node can reach the node.
-    Alive,
-    /// A direct probe and the indirect probes failed. The node has some time to refute the suspicion.
-    Suspect,
-    /// The node did not refute the suspicion in time.
-    Dead,
-}

@@ -24,15 +24,17 @@ mod event;
 mod member_id;
 mod params;
 
-pub use event::{Action, Event, Liveness};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use foca::{AccumulatingRuntime, Foca, Member, Message, NoCustomBroadcast, OwnedNotification, State, Timer};
+use foca::{AccumulatingRuntime, Foca, Member, Message, NoCustomBroadcast, OwnedNotification, Timer};
 use policy::balance::{NodeNumber, Random};
 
 use datagram::WireCodec;
 pub use datagram::{Datagram, DatagramError, VERSION};
+pub use event::{Action, Event};
+/// Liveness of a node according to SWIM. A suspect node is down if it does not refute the suspicion in time.
+pub use foca::State as Liveness;
 pub use member_id::MemberId;
 use params::{PROBE_PERIOD, foca_config, suspicion_timeout};
 
@@ -95,11 +97,7 @@ impl Swim {
     /// version.
     #[must_use]
     pub fn liveness(&self, node: NodeNumber) -> Option<Liveness> {
-        Some(match self.find_member(node)?.state() {
-            State::Alive => Liveness::Alive,
-            State::Suspect => Liveness::Suspect,
-            State::Down => Liveness::Dead,
-        })
+        self.find_member(node).map(Member::state)
     }
 
     /// Returns the time at which the caller must send the next tick.
@@ -174,7 +172,7 @@ impl Swim {
             self.foca.iter_membership_state().filter(removed).cloned().collect();
         for member in removed {
             // `foca` can only forget members that are down.
-            let dead = Member::new(*member.id(), member.incarnation(), State::Down);
+            let dead = Member::new(*member.id(), member.incarnation(), Liveness::Down);
             log_foca_error(self.foca.apply_many(std::iter::once(dead), false, &mut self.foca_output));
             log_foca_error(self.foca.handle_timer(Timer::RemoveDown(*member.id()), &mut self.foca_output));
         }

@@ -35,7 +35,7 @@ fn dead_node_is_detected_in_time() {
             };
             let first = net.run_until(is_suspected).as_secs_f64();
             let second = first + net.run_until(|net| !net.deaths.is_empty()).as_secs_f64();
-            let last = second + net.run_until(|net| net.all_report(dead, Liveness::Dead)).as_secs_f64();
+            let last = second + net.run_until(|net| net.all_report(dead, Liveness::Down)).as_secs_f64();
             assert!(net.deaths.drain(..).all(|(died, ..)| died == dead), "a live node was declared dead");
             (suspected, declared_dead, known_to_all) =
                 (suspected + first, declared_dead + second, known_to_all + last);
@@ -99,7 +99,7 @@ fn suspected_node_refutes_and_dead_node_rejoins() {
         let mut net = converged_cluster(16, 0.05, 1);
         net.blocked_links = (1..16).map(|other| (0, other)).collect();
         net.run(silence);
-        assert_eq!(net.all_report(0, Liveness::Dead), dies);
+        assert_eq!(net.all_report(0, Liveness::Down), dies);
         net.blocked_links.clear();
         let elapsed = net.run_until(|net| {
             net.all_report(0, Liveness::Alive)
@@ -129,7 +129,7 @@ fn partitioned_halves_merge_again() {
     let mut net = converged_cluster(16, 0.05, 1);
     net.blocked_links = (0..8).flat_map(|one| (8..16).map(move |other| (one, other))).collect();
     net.run_until(|net| {
-        (0..8).all(|observer| (8..16).all(|subject| net.liveness(observer, subject) == Some(Liveness::Dead)))
+        (0..8).all(|observer| (8..16).all(|subject| net.liveness(observer, subject) == Some(Liveness::Down)))
     });
     assert!((0..8).all(|observer| {
         (0..8).all(|subject| observer == subject || net.liveness(observer, subject) == Some(Liveness::Alive))
@@ -164,7 +164,7 @@ fn paused_node_declares_no_peer_dead() {
     let now = net.now + 60 * SECOND;
     for _ in 0..3 {
         stopped.step(Event::Tick { now });
-        assert!((1..4).all(|subject| stopped.liveness(NodeNumber(subject)) != Some(Liveness::Dead)));
+        assert!((1..4).all(|subject| stopped.liveness(NodeNumber(subject)) != Some(Liveness::Down)));
         assert!(stopped.next_tick_at() > now, "the node must wait for acks after the pause");
     }
 }

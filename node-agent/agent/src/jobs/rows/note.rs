@@ -98,7 +98,7 @@ impl JobRowBuilder<'_> {
         let previous_attempt =
             previous_attempt.map(|end| format!("the last attempt: {}", end.describe(may_read_command)));
         let is_held_by_restore =
-            obstacle.is_none() && job.waiting_count() > 0 && job.held && job.is_held_by_restore();
+            obstacle.is_none() && job.waiting_count() > 0 && job.held && job.marks.is_held_by_restore;
         let warning = is_held_by_restore.then(|| "may have run since the restored backup".to_owned());
         let first = obstacle.map(|text| ReasonCode::Other.because(text)).or_else(|| self.waiting_reason(job));
         let others = [(ReasonCode::RestoredBackup, warning), (ReasonCode::Ended, previous_attempt)];
@@ -110,7 +110,7 @@ impl JobRowBuilder<'_> {
             return None;
         }
         let explain = || WaitingNotes::new(&self.jobs.snapshot(self.context, &self.cluster_state));
-        Some(if job.held && job.is_held_by_root() {
+        Some(if job.held && job.marks.is_held_by_root {
             ReasonCode::HeldByRoot.because("held by root")
         } else if job.held {
             ReasonCode::Held.because("held")
@@ -158,7 +158,7 @@ fn suspension_note(JobOrTask { job, task_index, task, .. }: JobOrTask<'_>, may_r
 fn stored_script_note(JobOrTask { job, task_index, task, .. }: JobOrTask<'_>) -> Option<String> {
     let note =
         "started from the stored script, because its file was changed or missing, or open to other users";
-    match (task_index, job.stored_script_task_count()) {
+    match (task_index, job.marks.stored_script_tasks) {
         (Some(_), _) => task?.marks.has_used_stored_script.then(|| note.to_owned()),
         (None, 0) => None,
         (None, count) => Some(format!("{count} of {} tasks {note}", job.task_count())),
