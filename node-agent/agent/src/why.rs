@@ -38,7 +38,7 @@ pub(crate) struct PlacementQuery {
     /// Memory of the family at its guest, or 0 at home.
     body_bytes: u64,
     nodes: Vec<CandidateNode>,
-    gain_by_node: Vec<(String, Gain)>,
+    gains: Vec<(String, Gain)>,
     /// The nodes that lack the memory which its task has reserved at a guest.
     without_memory: Vec<(String, WaitReason)>,
 }
@@ -119,31 +119,19 @@ impl PlacementQuery {
             report.nodes.push(NodeEligibility { node: report.home.clone(), reasons, gain: None });
         }
         let body_bytes = programs.family_rss_bytes(pid, peers);
-        PlacementQuery {
-            report,
-            first_process: programs.first_process_of(process),
-            body_bytes,
-            nodes,
-            gain_by_node: gains,
-            without_memory,
-        }
+        let first_process = programs.first_process_of(process);
+        PlacementQuery { report, first_process, body_bytes, nodes, gains, without_memory }
     }
 }
 
 /// Answers `homing why`: asks the home warden whether the family can leave, then all nodes concurrently whether they
 /// would accept it.
 pub(crate) async fn explain(supervisor: &WardenSupervisor, query: PlacementQuery) -> Response {
-    let PlacementQuery {
-        mut report,
-        first_process: first,
-        body_bytes,
-        nodes,
-        gain_by_node: gains,
-        without_memory,
-    } = query;
+    let PlacementQuery { mut report, first_process, body_bytes, nodes, gains, without_memory } = query;
     // Coverage can end with any call, so the agent's last status is too old.
     if report.at != report.home
-        && let Ok(status) = fetch_status(&supervisor.home_socket(first.pid, first.start_ticks)).await
+        && let Ok(status) =
+            fetch_status(&supervisor.home_socket(first_process.pid, first_process.start_ticks)).await
     {
         report.recovery = status.recovery.as_ref().map(describe_recovery);
     }
@@ -152,7 +140,7 @@ pub(crate) async fn explain(supervisor: &WardenSupervisor, query: PlacementQuery
         use SharedMemoryState::{Alone, BusyMemory, Returned, ShortTasks};
         matches!(memory.state, Alone | ShortTasks | BusyMemory | Returned)
     });
-    let inspection = match inspect(supervisor, first, is_alone, &all_limits).await {
+    let inspection = match inspect(supervisor, first_process, is_alone, &all_limits).await {
         Ok(inspection) => inspection,
         Err(error) => return inspection_failure(&report, &error_chain(&error)),
     };

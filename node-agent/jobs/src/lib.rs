@@ -47,3 +47,11 @@ pub async fn propose(handle: &ClusterHandle, command: Command) -> Result<(), Pro
     let request = handle.new_proposal_id().await?;
     handle.propose_and_wait_applied(request, ClusterCommand::Queue(command)).await.map(drop)
 }
+
+/// Turns the error for a missing file into `None`.
+fn if_exists<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}

@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::if_exists;
+
 pub mod redirected;
 mod segment;
 mod turns;
@@ -51,11 +53,8 @@ impl Stream {
 
     /// Returns the offset in this output stream of the oldest byte that the disk quota has not discarded.
     fn first_kept_offset(self, dir: &Path) -> io::Result<u64> {
-        match fs::read_link(self.file_path(dir, FIRST_OFFSET_LINK_EXTENSION)) {
-            Ok(number) => number.to_string_lossy().parse().map_err(io::Error::other),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
-            Err(error) => Err(error),
-        }
+        let link = if_exists(fs::read_link(self.file_path(dir, FIRST_OFFSET_LINK_EXTENSION)))?;
+        link.map_or(Ok(0), |number| number.to_string_lossy().parse().map_err(io::Error::other))
     }
 }
 

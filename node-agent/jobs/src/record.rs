@@ -49,6 +49,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use transport::wire::stored;
 
+use crate::if_exists;
 use crate::launch::Launch;
 use crate::step::RecordPhase;
 use crate::tree;
@@ -477,11 +478,7 @@ impl TaskRecord {
 
     /// Reads a file. One that a power cut has left incomplete counts as absent.
     fn read_json<T: DeserializeOwned>(&self, name: &str) -> io::Result<Option<T>> {
-        match fs::read(self.dir.join(name)) {
-            Ok(text) => Ok(serde_json::from_slice(&text).ok()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        Ok(if_exists(fs::read(self.dir.join(name)))?.and_then(|text| serde_json::from_slice(&text).ok()))
     }
 
     /// Writes `value` into the preallocated temporary file and renames that to `name`, so that the file is either
@@ -516,10 +513,7 @@ fn is_read_failure(error: &io::Error) -> bool {
 }
 
 fn remove_dir_if_exists(dir: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    if_exists(fs::remove_dir_all(dir)).map(drop)
 }
 
 const LAUNCH_FILE: &str = "launch";

@@ -29,13 +29,11 @@ impl CallerRole {
     }
 }
 
-/// An action that requires permission.
+/// An action that requires permission. Every caller may see that a process exists, with its name, load and location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     /// Manage a process, migrate it, or ask why it cannot migrate.
     Migrate,
-    /// See that a process exists, with its name, load and location.
-    List,
     /// Read the arguments of a process, which can contain secrets.
     ReadCommandLine,
     /// Send a signal to a process.
@@ -46,10 +44,9 @@ pub(crate) enum Action {
 
 impl Action {
     pub(crate) fn is_allowed(self, role: CallerRole) -> bool {
-        use CallerRole::{HomingGroupMember, Owner, PeerNode, Root, UnrelatedUser};
+        use CallerRole::{HomingGroupMember, Owner, Root};
         match self {
             Action::Migrate => matches!(role, Owner | HomingGroupMember | Root),
-            Action::List => matches!(role, Owner | UnrelatedUser | HomingGroupMember | Root | PeerNode),
             Action::ReadCommandLine | Action::Signal => matches!(role, Owner | Root),
             Action::Administer => matches!(role, Root),
         }

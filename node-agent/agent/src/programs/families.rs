@@ -11,11 +11,7 @@ use transport::ProcessId;
 
 use super::activity::{Activity, Query};
 use super::bodies::Bodies;
-use super::family_table::FamilyTable;
-
-/// Families, keyed by the path of their warden's socket.
-#[derive(Debug, Default)]
-pub(crate) struct Families(FamilyTable);
+pub(crate) use super::family_table::Families;
 
 /// The status and traffic rates of one family.
 #[derive(Debug)]
@@ -82,7 +78,7 @@ impl Family {
 impl Families {
     /// Stores a warden's status. Returns whether it is the first status from this warden.
     pub(crate) fn update(&mut self, socket: &Path, status: WardenStatus, now: Instant) -> bool {
-        let cached = self.0.get_mut(socket).filter(|family| family.status.pid == status.pid);
+        let cached = self.get_mut(socket).filter(|family| family.status.pid == status.pid);
         let Some(family) = cached else {
             let family = Family {
                 status,
@@ -97,7 +93,7 @@ impl Families {
                 sampled_at: now,
                 migration_ended_at: None,
             };
-            self.0.insert(socket.to_owned(), family);
+            self.insert(socket.to_owned(), family);
             return true;
         };
         // Stale status: it was requested before a migration that has since completed.
@@ -125,7 +121,7 @@ impl Families {
     /// Samples the bodies on this node, and returns the wardens that must be queried. Called once a second.
     pub(super) fn poll(&mut self, now: Instant) -> Vec<(PathBuf, Query)> {
         let mut queries = Vec::new();
-        for (socket, family) in self.0.iter_mut_keeping_status() {
+        for (socket, family) in self.iter_mut_keeping_status() {
             let is_hosted = family.status.role == WardenRole::Guest;
             let has_run =
                 is_hosted && family.bodies.refresh(&family.status.processes, family.activity.is_idle(), now);
@@ -144,26 +140,26 @@ impl Families {
 
     /// Records that the warden at this socket no longer waits to report activity.
     pub(crate) fn on_watch_ended(&mut self, socket: &Path, is_supported: bool) {
-        if let Some(family) = self.0.get_mut(socket) {
+        if let Some(family) = self.get_mut(socket) {
             family.activity.on_watch_ended(is_supported, Instant::now());
         }
     }
 
     /// Returns whether the family of the warden at this socket is known to be idle.
     pub(crate) fn is_idle(&self, socket: &Path) -> bool {
-        self.0.get(socket).is_some_and(|family| family.activity.is_idle())
+        self.get(socket).is_some_and(|family| family.activity.is_idle())
     }
 
     /// Records a completed migration of a family whose home is this node. It replaces the stale cached status, since a
     /// warden that was started for the migration may not have reported yet.
     pub(crate) fn record_migration(&mut self, socket: &Path, status: WardenStatus) {
-        match self.0.get_mut(socket).map(|family| &mut family.status) {
+        match self.get_mut(socket).map(|family| &mut family.status) {
             Some(cached) => {
                 (cached.at, cached.epoch, cached.moving) = (status.at, status.epoch, status.moving)
             }
             None => drop(self.update(socket, status, Instant::now())),
         }
-        if let Some(family) = self.0.get_mut(socket) {
+        if let Some(family) = self.get_mut(socket) {
             family.on_migration_ended(Instant::now());
         }
     }
@@ -171,10 +167,7 @@ impl Families {
     /// Returns whether a status that was requested at `time` may still show a migration that is over. It travels on
     /// another connection than the migration's result, which can overtake it.
     pub(crate) fn has_migration_ended_since(&self, socket: &Path, time: Instant) -> bool {
-        self.0
-            .get(socket)
-            .and_then(|family| family.migration_ended_at)
-            .is_some_and(|ended_at| time < ended_at)
+        self.get(socket).and_then(|family| family.migration_ended_at).is_some_and(|ended_at| time < ended_at)
     }
 
     /// Records a failed migration of a process of this node, so that another can be requested immediately.
@@ -195,7 +188,7 @@ impl Families {
     }
 
     pub(crate) fn set_direct_channel_rates(&mut self, socket: &Path, partners: Vec<(String, f64)>) {
-        if let Some(family) = self.0.get_mut(socket) {
+        if let Some(family) = self.get_mut(socket) {
             family.direct_channel_rates = partners;
         }
     }
@@ -203,7 +196,7 @@ impl Families {
     /// Records whether the processes of the family at this socket may separate and migrate one by one. Returns whether
     /// its warden still has to be sent this value.
     pub(crate) fn set_may_migrate_apart(&mut self, socket: &Path, may_split: bool) -> bool {
-        self.0.get_mut(socket).is_none_or(|family| family.may_separate.replace(may_split) != Some(may_split))
+        self.get_mut(socket).is_none_or(|family| family.may_separate.replace(may_split) != Some(may_split))
     }
 
     /// Adds a process to the family whose home warden traces it. The warden itself lists a new child only in its next
@@ -222,42 +215,22 @@ impl Families {
 
     /// Returns whether `pid` is a home warden, including one that is exiting because its family is back home.
     pub(crate) fn is_home_warden(&self, pid: u32) -> bool {
-        self.0.values().any(|family| family.status.role == WardenRole::Home && family.status.pid == pid)
+        self.values().any(|family| family.status.role == WardenRole::Home && family.status.pid == pid)
     }
 
     /// Returns the last status of the warden at this socket.
     pub(crate) fn status(&self, socket: &Path) -> Option<&WardenStatus> {
-        self.0.get(socket).map(|family| &family.status)
-    }
-
-    /// Removes the family of a warden that has exited.
-    pub(crate) fn remove(&mut self, socket: &Path) {
-        self.0.remove(socket);
+        self.get(socket).map(|family| &family.status)
     }
 
     /// Removes the families whose warden's socket is not in `sockets`, and returns their socket paths and first processes. A warden that
     /// exits cleanly deletes its socket.
     pub(crate) fn retain_sockets(&mut self, sockets: &[PathBuf]) -> Vec<(PathBuf, ProcessId)> {
         let kept: HashSet<&OsStr> = sockets.iter().map(|socket| socket.as_os_str()).collect();
-        let gone = self.0.iter().filter(|(socket, _)| !kept.contains(socket.as_os_str()));
+        let gone = self.iter().filter(|(socket, _)| !kept.contains(socket.as_os_str()));
         let gone: Vec<_> = gone.map(|(socket, family)| (socket.clone(), family.status.process)).collect();
-        gone.iter().for_each(|(socket, _)| self.0.remove(socket));
+        gone.iter().for_each(|(socket, _)| self.remove(socket));
         gone
-    }
-
-    /// Returns the family that contains the process with this PID, among those whose home is this node.
-    pub(crate) fn by_home_pid(&self, pid: u32) -> Option<&Family> {
-        self.0.away_by_pid(pid)
-    }
-
-    /// Returns the family of this node whose first process is `first`. That process may have exited before the others.
-    pub(crate) fn by_first_process(&self, first: &ProcessId) -> Option<&Family> {
-        self.0.away_by_first_process(first)
-    }
-
-    /// Returns the family of another home whose first process is `first`.
-    pub(crate) fn hosted_by_first_process(&self, first: &ProcessId) -> Option<&Family> {
-        self.0.hosted_by_first_process(first)
     }
 
     /// Returns the PIDs in the family of this node whose first process is `first`, or only `first` if there is no such
@@ -275,7 +248,7 @@ impl Families {
     /// Iterates over the families whose home is this node and that are away or migrating. A process that is back home
     /// is an ordinary process again, even while its warden is still exiting.
     pub(crate) fn away_or_moving(&self) -> impl Iterator<Item = &Family> {
-        self.0.values().filter(|family| family.is_away_or_moving())
+        self.values().filter(|family| family.is_away_or_moving())
     }
 
     /// Iterates over the families whose home is this node and that run on a guest.
@@ -285,7 +258,7 @@ impl Families {
 
     /// Iterates over the families that have a home warden on this node, including those that are back home.
     fn with_home_warden_mut(&mut self) -> impl Iterator<Item = &mut Family> {
-        self.0.iter_mut().map(|(_, family)| family).filter(|family| family.status.role == WardenRole::Home)
+        self.iter_mut().map(|(_, family)| family).filter(|family| family.status.role == WardenRole::Home)
     }
 
     /// Iterates over the families that this node hosts for other homes.
@@ -295,7 +268,7 @@ impl Families {
 
     /// Like [`Families::hosted`], with the path of each warden's socket.
     pub(crate) fn hosted_with_sockets(&self) -> impl Iterator<Item = (&PathBuf, &Family)> {
-        self.0.iter().filter(|(_, family)| family.status.role == WardenRole::Guest)
+        self.iter().filter(|(_, family)| family.status.role == WardenRole::Guest)
     }
 }
 

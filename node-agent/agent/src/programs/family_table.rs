@@ -1,4 +1,4 @@
-//! The storage of [`Families`](super::families::Families). Every second the agent looks up each process several times,
+//! The storage of [`Families`]. Every second the agent looks up each process several times,
 //! so a search through all families would take quadratic time.
 
 use std::collections::HashMap;
@@ -12,7 +12,7 @@ use super::families::Family;
 
 /// Families, ordered by the path of their warden's socket.
 #[derive(Debug, Default)]
-pub(super) struct FamilyTable {
+pub(crate) struct Families {
     entries: Vec<(PathBuf, Family)>,
     /// Built by the first lookup after a change.
     index: OnceLock<Index>,
@@ -26,7 +26,7 @@ struct Index {
     hosted_by_first_process: HashMap<ProcessId, usize>,
 }
 
-impl FamilyTable {
+impl Families {
     pub(super) fn get(&self, socket: &Path) -> Option<&Family> {
         self.at(self.position(socket).ok())
     }
@@ -43,7 +43,8 @@ impl FamilyTable {
         }
     }
 
-    pub(super) fn remove(&mut self, socket: &Path) {
+    /// Removes the family of a warden that has exited.
+    pub(crate) fn remove(&mut self, socket: &Path) {
         if let Ok(position) = self.position(socket) {
             self.entries_mut().remove(position);
         }
@@ -57,7 +58,7 @@ impl FamilyTable {
         self.entries_mut().iter_mut().map(|(socket, family)| (&*socket, family))
     }
 
-    /// Like [`FamilyTable::iter_mut`], for a caller that changes no family's status. The index stays valid.
+    /// Like [`Families::iter_mut`], for a caller that changes no family's status. The index stays valid.
     pub(super) fn iter_mut_keeping_status(&mut self) -> impl Iterator<Item = (&PathBuf, &mut Family)> {
         self.entries.iter_mut().map(|(socket, family)| (&*socket, family))
     }
@@ -66,15 +67,18 @@ impl FamilyTable {
         self.iter().map(|(_, family)| family)
     }
 
-    pub(super) fn away_by_pid(&self, pid: u32) -> Option<&Family> {
+    /// Returns the family that contains the process with this PID, among those whose home is this node.
+    pub(crate) fn by_home_pid(&self, pid: u32) -> Option<&Family> {
         self.at(self.index().away_by_pid.get(&pid).copied())
     }
 
-    pub(super) fn away_by_first_process(&self, first: &ProcessId) -> Option<&Family> {
+    /// Returns the family of this node whose first process is `first`. That process may have exited before the others.
+    pub(crate) fn by_first_process(&self, first: &ProcessId) -> Option<&Family> {
         self.at(self.index().away_by_first_process.get(first).copied())
     }
 
-    pub(super) fn hosted_by_first_process(&self, first: &ProcessId) -> Option<&Family> {
+    /// Returns the family of another home whose first process is `first`.
+    pub(crate) fn hosted_by_first_process(&self, first: &ProcessId) -> Option<&Family> {
         self.at(self.index().hosted_by_first_process.get(first).copied())
     }
 

@@ -10,7 +10,6 @@ use protocol::view::{NodeState, Process, ProcessDetails, ProcessState, View};
 
 use super::{NodeSnapshot, VIEW_PROCESSES_MAX};
 use crate::access::Caller;
-use crate::access::permissions::Action;
 use crate::access::private::Owner;
 use crate::peers::Peers;
 use crate::programs::ProcessRegistry;
@@ -57,15 +56,11 @@ impl ProcessRegistry {
         let own = view.processes.iter().filter(|process| is_own(process));
         let own: Vec<_> = own.filter_map(|process| self.managed.snapshot(process.pid)).collect();
         let mut lines = command_lines(&own, caller);
-        view.processes.retain_mut(|process| {
-            let Some(managed) = self.managed.get(process.pid).filter(|_| is_own(process)) else {
-                return true;
-            };
+        for process in view.processes.iter_mut().filter(|process| is_own(process)) {
             if let Some(line) = lines.remove(&process.pid) {
                 process.command = line;
             }
-            caller.is_allowed(Action::List, managed.uid)
-        });
+        }
         self.add_confinement_to_view(view);
         self.add_lineage(view, caller);
     }

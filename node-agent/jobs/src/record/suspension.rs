@@ -10,6 +10,7 @@ use machine::clock::unix_ms;
 use serde::{Deserialize, Serialize};
 
 use super::{FinalStatus, LAUNCH_FILE, RecordLock, STARTED_PROCESS_FILE, TEMP_EXTENSION, TaskRecord};
+use crate::if_exists;
 use crate::usage::HomeUsage;
 
 /// An attempt that is saved in its record's checkpoint. This is stored data.
@@ -134,10 +135,7 @@ impl TaskRecord {
     }
 
     pub(super) fn remove_if_exists(&self, name: &str) -> io::Result<()> {
-        match fs::remove_file(self.dir.join(name)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        if_exists(fs::remove_file(self.dir.join(name))).map(drop)
     }
 }
 

@@ -9,6 +9,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::PathBuf;
 
 use super::TaskRecord;
+use crate::if_exists;
 
 /// A fact about the saved temporary files. It is a bit in the checkpoint's mode, which a full disk can still store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,18 +38,13 @@ impl TaskRecord {
 
     /// Opens the state in which the last boot has left the temporary files, unless the checkpoint has that.
     pub(crate) fn open_update(&self) -> io::Result<Option<File>> {
-        match File::open(self.dir.join(UPDATE_FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            opened => opened.map(Some),
-        }
+        if_exists(File::open(self.dir.join(UPDATE_FILE)))
     }
 
     /// Makes the update from the boot that has ended the one that counts.
     pub(crate) fn promote_update(&self) -> io::Result<()> {
-        match fs::rename(self.dir.join(LATEST_FILE), self.dir.join(UPDATE_FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            renamed => renamed.and_then(|()| self.sync_file(UPDATE_FILE)),
-        }
+        let renamed = if_exists(fs::rename(self.dir.join(LATEST_FILE), self.dir.join(UPDATE_FILE)))?;
+        renamed.map_or(Ok(()), |()| self.sync_file(UPDATE_FILE))
     }
 
     /// Durably stores `update` as this boot's. An empty one means that this boot needs none.
