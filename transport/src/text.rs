@@ -1,11 +1,11 @@
 //! Sanitises untrusted text, such as strings from a guest, another node or a joining node, and program names. Such text
 //! ends up in logs, events, reports and replies, and must not make any of them unusable.
 
-use derive_more::{Deref, Display};
+use derive_more::{Deref, Display, Into};
 use serde::{Deserialize, Serialize, Serializer};
 
 /// Untrusted text, reduced to a single line of at most [`TEXT_BYTES_MAX`] bytes. It is encoded as a string.
-#[derive(Clone, Debug, Default, Deref, Display, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Deref, Display, Into, PartialEq, Eq, Serialize, Deserialize)]
 #[deref(forward)]
 #[serde(from = "String")]
 pub struct Text(String);
@@ -25,12 +25,6 @@ impl From<&str> for Text {
     fn from(text: &str) -> Text {
         // Avoid copying the part that will be truncated anyway.
         text[..text.ceil_char_boundary(TEXT_BYTES_MAX + 1)].to_owned().into()
-    }
-}
-
-impl From<Text> for String {
-    fn from(Text(text): Text) -> String {
-        text
     }
 }
 

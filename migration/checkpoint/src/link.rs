@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// One end of a `SOCK_SEQPACKET` connection. Each message can carry a descriptor.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From, derive_more::Into)]
 pub struct Link(OwnedFd);
 
 impl Link {
@@ -68,18 +68,6 @@ impl Link {
     pub fn is_readable_within(&self, timeout: Duration) -> bool {
         let timeout = Timespec::try_from(timeout).ok();
         matches!(poll(&mut [PollFd::new(&self.0, PollFlags::IN)], timeout.as_ref()), Ok(1..))
-    }
-}
-
-impl From<OwnedFd> for Link {
-    fn from(socket: OwnedFd) -> Link {
-        Link(socket)
-    }
-}
-
-impl From<Link> for OwnedFd {
-    fn from(link: Link) -> OwnedFd {
-        link.0
     }
 }
 

@@ -3,10 +3,9 @@
 //! The kernel draws PIDs and TIDs from one pool, so each type covers both.
 
 use std::fmt;
-use std::num::ParseIntError;
 use std::str::FromStr;
 
-use derive_more::{Debug, Display};
+use derive_more::{Debug, Display, FromStr};
 use serde::{Deserialize, Serialize};
 
 /// A PID or TID on the home node. The program sees this ID on every node, and messages and images carry it.
@@ -22,7 +21,7 @@ pub struct HomePid(u32);
 /// this is a body's outer ID.
 ///
 /// It means nothing on another node, so it cannot be serialized.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Display, FromStr, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[debug("{_0}")]
 pub struct LocalPid(u32);
 
@@ -94,14 +93,6 @@ impl KernelPid for LocalPid {
 impl KernelPid for u32 {
     fn local(self) -> LocalPid {
         LocalPid(self)
-    }
-}
-
-impl FromStr for LocalPid {
-    type Err = ParseIntError;
-
-    fn from_str(text: &str) -> Result<LocalPid, ParseIntError> {
-        text.parse().map(LocalPid)
     }
 }
 

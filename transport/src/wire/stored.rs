@@ -9,19 +9,23 @@
 //! A reader recognises the format by the marker, and refuses one that is newer than it knows, because it would drop
 //! that format's fields.
 
-use std::fmt;
-
+use derive_more::Display;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use strum::FromRepr;
 
 use super::{LARGE_VALUE_BYTES_MAX, WireError, extensible};
 
 /// A storage format. Each includes the fields and variants of the earlier ones.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display, FromRepr,
+)]
+#[display("{}", self.number())]
+#[repr(u8)]
 pub enum StorageFormat {
     /// The format of the releases 8a4a5a0 and 162d9ef.
     #[default]
-    V1,
+    V1 = 1,
     /// The first format whose types can gain fields.
     V2,
     /// Adds the stored scripts of jobs.
@@ -35,21 +39,13 @@ impl StorageFormat {
     /// Returns the number by which the format is known to users and peers.
     #[must_use]
     pub fn number(self) -> u8 {
-        match self {
-            StorageFormat::V1 => 1,
-            StorageFormat::V2 => 2,
-            StorageFormat::V3 => 3,
-        }
+        self as u8
     }
 
     /// Returns the newest format that this build shares with a peer that supports the formats up to `number`.
     #[must_use]
     pub fn shared_with(number: u8) -> StorageFormat {
-        match number {
-            0 | 1 => StorageFormat::V1,
-            2 => StorageFormat::V2,
-            _ => StorageFormat::V3,
-        }
+        StorageFormat::from_repr(number.max(1)).unwrap_or(StorageFormat::NEWEST)
     }
 
     /// Returns format 1 if that keeps all fields of `value`, and otherwise format 2. The caller must check for appended
@@ -69,12 +65,6 @@ impl StorageFormat {
     /// [`WireError::UnknownFormat`].
     pub fn of_encoded(bytes: &[u8]) -> Result<StorageFormat, WireError> {
         split_marker(bytes).map(|(format, _)| format)
-    }
-}
-
-impl fmt::Display for StorageFormat {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.number())
     }
 }
 

@@ -206,23 +206,15 @@ enum SaveError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
+    Kernel(#[from] machine::sys::Errno),
+    #[error(transparent)]
+    Rustix(#[from] rustix::io::Errno),
+    #[error(transparent)]
     Freeze(#[from] FreezeError),
     #[error(transparent)]
     Trace(#[from] TraceError),
     #[error(transparent)]
     Capture(#[from] CaptureError),
-}
-
-impl From<machine::sys::Errno> for SaveError {
-    fn from(errno: machine::sys::Errno) -> SaveError {
-        SaveError::Io(errno.into())
-    }
-}
-
-impl From<rustix::io::Errno> for SaveError {
-    fn from(errno: rustix::io::Errno) -> SaveError {
-        SaveError::Io(errno.into())
-    }
 }
 
 impl SaveError {

@@ -13,7 +13,7 @@ use machine::procfs;
 use machine::sys::kcmp;
 
 /// The processes outside a tree. Each list is read when it is first needed.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Outsiders {
     /// The processes of each user.
     pids_by_user: HashMap<u32, Vec<u32>>,
@@ -28,14 +28,9 @@ pub(super) type MappedInode = ([u32; 2], u64);
 type SharedMappings = HashMap<(MappedInode, bool), u32>;
 
 /// A process outside the tree.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, derive_more::Display)]
+#[display("process {_0} ({}) outside the tree", procfs::command(*_0).unwrap_or_default())]
 pub(super) struct Outsider(u32);
-
-impl std::fmt::Display for Outsider {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "process {} ({}) outside the tree", self.0, procfs::command(self.0).unwrap_or_default())
-    }
-}
 
 impl Outsiders {
     pub(super) fn of(members: &[LocalPid]) -> Outsiders {
@@ -43,11 +38,7 @@ impl Outsiders {
         let with_user = |pid| Some((fs::metadata(format!("/proc/{pid}/fd")).ok()?.uid(), pid));
         let pids_by_user =
             procfs::pids().into_iter().flatten().filter(is_outside).filter_map(with_user).into_group_map();
-        Outsiders {
-            pids_by_user,
-            descriptors_by_link_text: OnceCell::new(),
-            shared_mappings_by_user: RefCell::default(),
-        }
+        Outsiders { pids_by_user, ..Outsiders::default() }
     }
 
     /// Returns a process that has this inode open. `link_text` is how `/proc` names it.

@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use itertools::Itertools;
+
 use crate::pid::LocalPid;
 
 /// A system call in which a thread is blocked.
@@ -25,12 +27,8 @@ impl BlockedCall {
     fn parse(line: &str) -> Option<BlockedCall> {
         let mut words = line.split_whitespace();
         let nr = words.next()?.parse().ok()?;
-        let mut numbers = words.map(|word| u64::from_str_radix(word.trim_start_matches("0x"), 16));
-        let mut args = [0; 6];
-        for arg in &mut args {
-            *arg = numbers.next()?.ok()?;
-        }
-        let rip = numbers.nth(1)?.ok()?;
+        let mut numbers = words.map_while(|word| u64::from_str_radix(word.trim_start_matches("0x"), 16).ok());
+        let [args @ .., _rsp, rip] = numbers.next_array::<8>()?;
         Some(BlockedCall { nr, args, rip })
     }
 }

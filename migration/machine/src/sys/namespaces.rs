@@ -1,15 +1,15 @@
 //! Wrappers for namespaces, mounts, and forking children into them.
 
-use std::ops::BitOr;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::{fs, io};
 
+use rustix::io::retry_on_intr;
 use rustix::mount::{self, MountFlags, MountPropagationFlags, UnmountFlags};
 use rustix::path::Arg;
-use rustix::process::{Signal, set_parent_process_death_signal};
+use rustix::process::{Signal, WaitOptions, set_parent_process_death_signal, wait, waitpid};
 use thiserror::Error;
 
 use super::{Errno, check, check_new_fd};
@@ -77,7 +77,10 @@ pub fn fork_child(child: impl FnOnce() -> i32) -> Result<LocalPid, NamespaceErro
 /// # Errors
 /// [`NamespaceError::Syscall`]: the child was already reaped.
 pub fn wait_child(child: LocalPid) -> Result<ExitStatus, NamespaceError> {
-    wait_for_exit(child.raw(), 0).map(|(_, status)| status).map_err(call_error("wait for a child"))
+    let waited = retry_on_intr(|| {
+        waitpid(Some(child.to_rustix()), WaitOptions::empty())?.ok_or(rustix::io::Errno::CHILD)
+    });
+    waited.map(|(_, status)| ExitStatus::from_raw(status.as_raw())).map_err(call_error("wait for a child"))
 }
 
 /// Reaps one exited child, if there is one. A process that adopts orphans calls this until it returns `None`.
@@ -85,9 +88,11 @@ pub fn wait_child(child: LocalPid) -> Result<ExitStatus, NamespaceError> {
 /// # Errors
 /// [`NamespaceError::Syscall`] for any error other than having no children.
 pub fn reap_child() -> Result<Option<(LocalPid, ExitStatus)>, NamespaceError> {
-    match wait_for_exit(-1, libc::WNOHANG) {
-        Ok((0, _)) | Err(Errno(libc::ECHILD)) => Ok(None),
-        Ok((pid, status)) => Ok(Some((LocalPid::new(pid.cast_unsigned()), status))),
+    match wait(WaitOptions::NOHANG) {
+        Ok(None) | Err(rustix::io::Errno::CHILD) => Ok(None),
+        Ok(Some((pid, status))) => {
+            Ok(Some((LocalPid::new(pid.as_raw_pid().cast_unsigned()), ExitStatus::from_raw(status.as_raw()))))
+        }
         Err(errno) => Err(call_error("wait for a child")(errno)),
     }
 }
@@ -203,7 +208,7 @@ pub fn mount_over_root(root: &Path) -> Result<(), NamespaceError> {
 }
 
 /// Kinds of namespaces, joined with `|`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::BitOr)]
 pub struct Flags(libc::c_int);
 
 impl Flags {
@@ -227,14 +232,6 @@ impl Flags {
     pub const CGROUP: Flags = Flags(libc::CLONE_NEWCGROUP);
 }
 
-impl BitOr for Flags {
-    type Output = Flags;
-
-    fn bitor(self, other: Flags) -> Flags {
-        Flags(self.0 | other.0)
-    }
-}
-
 /// An error from a namespace, mount or fork operation, with the kernel's error as its source.
 #[derive(Debug, Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
@@ -249,19 +246,6 @@ pub enum NamespaceError {
     Umount { at: PathBuf, source: io::Error },
     #[error("cannot make {root} the root directory")]
     PivotRoot { root: PathBuf, source: io::Error },
-}
-
-/// Calls waitpid(2), and repeats it after EINTR.
-fn wait_for_exit(pid: libc::pid_t, options: libc::c_int) -> Result<(libc::pid_t, ExitStatus), Errno> {
-    let mut status = 0;
-    loop {
-        // SAFETY: `status` is a valid place for one int during the call.
-        let child = unsafe { libc::waitpid(pid, &raw mut status, options) };
-        match check(child) {
-            Err(Errno(libc::EINTR)) => {}
-            result => return result.map(|_| (child, ExitStatus::from_raw(status))),
-        }
-    }
 }
 
 fn mount_with_flags(kind: &str, at: &Path, flags: MountFlags, options: &str) -> Result<(), NamespaceError> {

@@ -2,6 +2,8 @@
 
 use std::os::fd::{BorrowedFd, OwnedFd};
 
+use nix::sys::signal::{SigSet, Signal};
+
 use super::ptrace::SigInfo;
 use super::{Errno, check, check_new_fd};
 use crate::pid::{KernelPid, LocalPid};
@@ -55,17 +57,7 @@ pub fn in_set(set: u64, number: i32) -> bool {
 /// # Errors
 /// The errno of pthread_sigmask(3) or signalfd(2).
 pub fn sigchld_fd() -> Result<OwnedFd, Errno> {
-    // SAFETY: an all-zero sigset_t is a valid value to be filled by sigemptyset.
-    let mut set: libc::sigset_t = unsafe { std::mem::zeroed() };
-    // SAFETY: `set` is a live local.
-    unsafe { libc::sigemptyset(&raw mut set) };
-    // SAFETY: `set` is a live local and SIGCHLD a valid number.
-    unsafe { libc::sigaddset(&raw mut set, libc::SIGCHLD) };
-    // SAFETY: `set` is a live local; the old mask is not asked for.
-    let blocked = unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) };
-    if blocked != 0 {
-        return Err(Errno(blocked));
-    }
+    SigSet::from(Signal::SIGCHLD).thread_block().map_err(|errno| Errno(errno as i32))?;
     signalfd(bit(libc::SIGCHLD))
 }
 

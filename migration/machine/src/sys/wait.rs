@@ -1,7 +1,9 @@
 //! Waits for tracees and children, one decoded event at a time, without ever blocking indefinitely.
 
-use std::os::fd::{AsRawFd, BorrowedFd};
-use std::time::{Duration, Instant};
+use std::os::fd::BorrowedFd;
+use std::time::Instant;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{Errno, check};
 use crate::pid::LocalPid;
@@ -137,18 +139,10 @@ pub fn wait_task_until(tid: LocalPid, sigchld: BorrowedFd<'_>, deadline: Instant
         if remaining.is_zero() {
             return Err(Errno(libc::ETIMEDOUT));
         }
-        poll_readable(sigchld, remaining)?;
-        super::signal::drain_signalfd(sigchld);
-    }
-}
-
-fn poll_readable(fd: BorrowedFd<'_>, limit: Duration) -> Result<(), Errno> {
-    let mut entry = libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-    let limit_ms = i32::try_from(limit.as_millis().max(1)).unwrap_or(i32::MAX);
-    // SAFETY: one pollfd is passed with the count one.
-    match check(unsafe { libc::poll(&raw mut entry, 1, limit_ms) }) {
-        Err(Errno(libc::EINTR)) => Ok(()),
-        result => result.map(drop),
+        match poll(&mut [PollFd::new(&sigchld, PollFlags::IN)], Timespec::try_from(remaining).ok().as_ref()) {
+            Ok(_) | Err(rustix::io::Errno::INTR) => super::signal::drain_signalfd(sigchld),
+            Err(errno) => return Err(errno.into()),
+        }
     }
 }
 
