@@ -27,7 +27,7 @@ pub struct InterfaceAddress {
 /// # Errors
 /// Returns an [`InterfaceError`] that names the interface.
 pub fn configure(interface: &str, address: Option<InterfaceAddress>) -> Result<(), InterfaceError> {
-    with_netlink(|handle| async move {
+    with_netlink(InterfaceError::Netlink, |handle| async move {
         let index = interface_index(&handle, interface).await?;
         let failed = |source| InterfaceError::Configure { interface: interface.to_owned(), source };
         if let Some(InterfaceAddress { ip, prefix }) = address {
@@ -42,7 +42,7 @@ pub fn configure(interface: &str, address: Option<InterfaceAddress>) -> Result<(
 /// # Errors
 /// Returns an [`InterfaceError`] that names the interface.
 pub fn remove(interface: &str) -> Result<(), InterfaceError> {
-    with_netlink(|handle| async move {
+    with_netlink(InterfaceError::Netlink, |handle| async move {
         let index = interface_index(&handle, interface).await?;
         let failed = |source| InterfaceError::Remove { interface: interface.to_owned(), source };
         handle.link().del(index).execute().await.map_err(failed)
@@ -86,7 +86,7 @@ pub fn speed_mbit_s(ip: IpAddr) -> Option<u32> {
 
 /// Asks the kernel for all addresses of this network namespace.
 fn address_messages() -> Result<Vec<AddressMessage>, InterfaceError> {
-    with_netlink(|handle| async move {
+    with_netlink(InterfaceError::Netlink, |handle| async move {
         handle.address().get().execute().try_collect().await.map_err(InterfaceError::List)
     })
 }
@@ -140,13 +140,18 @@ pub enum InterfaceError {
 }
 
 /// Runs `work` with a new netlink connection on a separate thread, because the caller may be inside a tokio runtime.
-fn with_netlink<T: Send, F: Future<Output = Result<T, InterfaceError>>>(
+/// That thread inherits the network namespace of the calling thread.
+///
+/// # Errors
+/// The error of `work`, or the one that `not_connected` makes if there is no connection.
+pub fn with_netlink<T: Send, E: Send, F: Future<Output = Result<T, E>>>(
+    not_connected: fn(io::Error) -> E,
     work: impl FnOnce(Handle) -> F + Send,
-) -> Result<T, InterfaceError> {
+) -> Result<T, E> {
     let session = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build();
-        runtime.map_err(InterfaceError::Netlink)?.block_on(async {
-            let (connection, handle, _) = new_connection().map_err(InterfaceError::Netlink)?;
+        runtime.map_err(not_connected)?.block_on(async {
+            let (connection, handle, _) = new_connection().map_err(not_connected)?;
             tokio::spawn(connection);
             work(handle).await
         })
