@@ -1,31 +1,11 @@
 //! Decides how many pre-copy rounds are worthwhile, from the number of dirty bytes that each memory scan finds.
 //!
 //! ```text
-//! scan ── Scanned(bytes) ──▶ send a round ── Delivered(bytes, time) ──▶ scan again
-//! scan ── Scanned(bytes) ──▶ freeze, if little is left or the rounds do not converge
+//! scan ── on_scan(bytes) ──▶ send a round ── on_delivery(bytes, time) ──▶ scan again
+//! scan ── on_scan(bytes) ──▶ freeze, if little is left or the rounds do not converge
 //! ```
 
 use std::time::Duration;
-
-/// An input to the pre-copy state machine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Event {
-    /// A scan found this many bytes that are out of date at the receiver.
-    DirtyBytesFound(u64),
-    /// A round installed this many bytes at the receiver, in this time.
-    RoundDelivered(u64, Duration),
-}
-
-/// The next step of the pre-copy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
-    /// Send the dirty pages while the program runs.
-    SendRound,
-    /// Scan for pages that have changed since the last scan.
-    ScanDirty,
-    /// Freeze the program and then send the remaining pages.
-    Freeze,
-}
 
 /// The pre-copy state of one migration.
 #[derive(Clone, Debug, Default)]
@@ -80,39 +60,29 @@ impl Precopy {
         u64::try_from(rate).unwrap_or(u64::MAX)
     }
 
-    /// Handles an event and returns the next step.
-    pub fn step(&mut self, event: Event) -> Action {
-        match event {
-            Event::DirtyBytesFound(bytes) => {
-                self.dirty_bytes = bytes;
-                if let (1, Some((_, changed))) = (self.rounds, &mut self.first_round_time_and_dirty) {
-                    *changed = bytes;
-                }
-                let shrinks =
-                    self.min_dirty_bytes.is_none_or(|min| bytes.saturating_mul(5) < min.saturating_mul(4));
-                self.scans_without_progress = if shrinks { 0 } else { self.scans_without_progress + 1 };
-                self.min_dirty_bytes = Some(self.min_dirty_bytes.unwrap_or(bytes).min(bytes));
-                if self.should_send_round(bytes) {
-                    self.rounds += 1;
-                    Action::SendRound
-                } else {
-                    Action::Freeze
-                }
-            }
-            Event::RoundDelivered(bytes, time) => {
-                self.delivered.push((bytes, time));
-                self.first_round_time_and_dirty.get_or_insert((time, 0));
-                Action::ScanDirty
-            }
+    /// Records that a scan found `bytes` that are out of date at the receiver. Returns whether to send them in another
+    /// round while the program runs. Otherwise the program is to be frozen.
+    pub fn on_scan(&mut self, bytes: u64) -> bool {
+        self.dirty_bytes = bytes;
+        if let (1, Some((_, changed))) = (self.rounds, &mut self.first_round_time_and_dirty) {
+            *changed = bytes;
         }
-    }
-
-    fn should_send_round(&self, bytes: u64) -> bool {
+        let shrinks = self.min_dirty_bytes.is_none_or(|min| bytes.saturating_mul(5) < min.saturating_mul(4));
+        self.scans_without_progress = if shrinks { 0 } else { self.scans_without_progress + 1 };
+        self.min_dirty_bytes = Some(self.min_dirty_bytes.unwrap_or(bytes).min(bytes));
         let quick = self.time_to_send(bytes).is_some_and(|time| time <= DOWNTIME_TARGET);
-        bytes > ROUND_BYTES_MIN
+        let sends_round = bytes > ROUND_BYTES_MIN
             && !quick
             && self.scans_without_progress < STALLED_SCANS_MAX
-            && self.rounds < ROUNDS_MAX
+            && self.rounds < ROUNDS_MAX;
+        self.rounds += u32::from(sends_round);
+        sends_round
+    }
+
+    /// Records that a round installed `bytes` at the receiver in `time`. The next step is another scan.
+    pub fn on_delivery(&mut self, bytes: u64, time: Duration) {
+        self.delivered.push((bytes, time));
+        self.first_round_time_and_dirty.get_or_insert((time, 0));
     }
 }
 
@@ -142,9 +112,10 @@ mod tests {
     fn run(heap: u64, dirty: u64, working_set: u64, bandwidth: u64) -> (u32, u64) {
         let mut precopy = Precopy::default();
         let mut dirty_bytes = heap;
-        while precopy.step(Event::DirtyBytesFound(dirty_bytes)) == Action::SendRound {
+        while precopy.on_scan(dirty_bytes) {
             let time = Duration::from_micros(dirty_bytes * 1_000_000 / bandwidth);
-            assert_eq!(precopy.step(Event::RoundDelivered(dirty_bytes, time)), Action::ScanDirty);
+            precopy.on_delivery(dirty_bytes, time);
+            assert_eq!(precopy.remaining_time(), time);
             dirty_bytes = (dirty
                 * u64::try_from(time.as_micros()).expect("the duration should fit in a u64")
                 / 1_000_000)
@@ -182,14 +153,14 @@ mod tests {
     #[test]
     fn remaining_time_uses_the_last_round_and_dirty_rate_the_first() {
         let mut precopy = Precopy::default();
-        precopy.step(Event::DirtyBytesFound(8 * MIB));
+        precopy.on_scan(8 * MIB);
         assert_eq!(precopy.remaining_time(), Duration::ZERO);
-        precopy.step(Event::RoundDelivered(8 * MIB, Duration::from_secs(8)));
+        precopy.on_delivery(8 * MIB, Duration::from_secs(8));
         assert_eq!(Precopy::default().dirty_rate(), 0);
-        precopy.step(Event::DirtyBytesFound(5 * MIB));
+        precopy.on_scan(5 * MIB);
         assert_eq!(precopy.remaining_time(), Duration::from_secs(5));
-        precopy.step(Event::RoundDelivered(5 * MIB, Duration::from_millis(1)));
-        precopy.step(Event::DirtyBytesFound(4 * MIB));
+        precopy.on_delivery(5 * MIB, Duration::from_millis(1));
+        precopy.on_scan(4 * MIB);
         assert_eq!(precopy.dirty_rate(), 5 * MIB / 8);
     }
 
@@ -197,10 +168,10 @@ mod tests {
     fn a_burst_of_writes_is_not_judged_by_a_small_slow_round() {
         let mut precopy = Precopy::default();
         for (bytes, millis) in [(99 * MIB, 800), (MIB, 200)] {
-            precopy.step(Event::DirtyBytesFound(bytes));
-            precopy.step(Event::RoundDelivered(bytes, Duration::from_millis(millis)));
+            precopy.on_scan(bytes);
+            precopy.on_delivery(bytes, Duration::from_millis(millis));
         }
-        precopy.step(Event::DirtyBytesFound(50 * MIB));
+        precopy.on_scan(50 * MIB);
         assert_eq!(precopy.remaining_time(), Duration::from_millis(500));
     }
 
@@ -208,10 +179,10 @@ mod tests {
     fn a_fluctuating_dirty_rate_does_not_delay_the_freeze() {
         let mut precopy = Precopy::default();
         for dirty_bytes in [100 * MIB, 60 * MIB, 80 * MIB] {
-            assert_eq!(precopy.step(Event::DirtyBytesFound(dirty_bytes)), Action::SendRound);
-            precopy.step(Event::RoundDelivered(dirty_bytes, Duration::from_secs(1)));
+            assert!(precopy.on_scan(dirty_bytes));
+            precopy.on_delivery(dirty_bytes, Duration::from_secs(1));
         }
-        assert_eq!(precopy.step(Event::DirtyBytesFound(55 * MIB)), Action::Freeze);
+        assert!(!precopy.on_scan(55 * MIB));
     }
 
     #[test]
@@ -219,10 +190,10 @@ mod tests {
         let mut precopy = Precopy::default();
         let mut dirty_bytes = u64::MAX;
         for _ in 0..=ROUNDS_MAX {
-            if precopy.step(Event::DirtyBytesFound(dirty_bytes)) == Action::Freeze {
+            if !precopy.on_scan(dirty_bytes) {
                 return;
             }
-            precopy.step(Event::RoundDelivered(dirty_bytes, Duration::ZERO));
+            precopy.on_delivery(dirty_bytes, Duration::ZERO);
             dirty_bytes = dirty_bytes / 4 * 3;
         }
         panic!("more than {ROUNDS_MAX} rounds");

@@ -12,7 +12,7 @@ use migration::travel::compression::Compressor;
 use migration::travel::digest;
 use migration::travel::image::Layout;
 use migration::travel::pages::{self, PageRun};
-use migration::travel::precopy::{Action, Event, Precopy};
+use migration::travel::precopy::Precopy;
 use migration::travel::tracking::{PageChanges, ScanPhase};
 use transport::endpoint::Connection;
 use transport::wire::{ITEMS_MAX, MESSAGE_BYTES_MAX};
@@ -129,7 +129,7 @@ impl MemorySender {
                 dirty.push((pid, changes));
             }
             let bytes = dirty.iter().map(|(_, changes)| changes.bytes()).sum();
-            if precopy.step(Event::DirtyBytesFound(bytes)) != Action::SendRound {
+            if !precopy.on_scan(bytes) {
                 break;
             }
             self.progress.next_round();
@@ -139,7 +139,7 @@ impl MemorySender {
                 sent += self.send_pages(*pid, &changes.send, SendAttempt::First).await?;
             }
             sent += self.flush().await?;
-            precopy.step(Event::RoundDelivered(bytes, started.elapsed()));
+            precopy.on_delivery(bytes, started.elapsed());
         }
         // Make sure that everything announced has been applied before the family is frozen.
         sent += self.flush().await?;
