@@ -6,7 +6,7 @@ use crate::data::log::Log;
 use crate::format::counted;
 use crate::scroll::Scroll;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct LogPage {
     pub(crate) task: String,
     pub(crate) scroll: Scroll,
@@ -19,12 +19,7 @@ pub(crate) struct LogPage {
 impl LogPage {
     /// Creates a page that follows the end of a task's log.
     pub(crate) fn new(task: &str) -> LogPage {
-        LogPage {
-            task: task.to_owned(),
-            scroll: Scroll::following(),
-            pattern: String::new(),
-            found_line: None,
-        }
+        LogPage { task: task.to_owned(), scroll: Scroll::following(), ..LogPage::default() }
     }
 
     /// Returns the page after a new search, which begins at its first visible line.

@@ -4,7 +4,9 @@ use std::cmp::Ordering;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use crate::data::{Data, Subject};
-use crate::format::{format_age, format_byte_rate, format_bytes, format_cores, format_count, format_elapsed};
+use crate::format::{
+    format_age, format_byte_rate, format_bytes, format_cores, format_count, format_elapsed, format_gain,
+};
 use crate::text::Text;
 use crate::theme::Tone;
 
@@ -191,6 +193,9 @@ pub(crate) enum Value<'a> {
     /// A number that is shown without decimals.
     Rounded(f32),
     Cores(f32),
+    Percent(u32),
+    /// A speed in percent of another, which is shown as a factor.
+    GainPercent(u32),
     Bytes(u64),
     PerSecond(f32),
     BytesPerSecond(f32),
@@ -212,6 +217,8 @@ impl<'a> Value<'a> {
             Value::Whole(number) => number.to_string(),
             Value::Rounded(number) => format!("{number:.0}"),
             Value::Cores(cores) => format_cores(cores),
+            Value::Percent(percent) => format!("{percent}%"),
+            Value::GainPercent(percent) => format_gain(percent),
             Value::Bytes(bytes) => format_bytes(bytes),
             Value::PerSecond(rate) => format_count(rate),
             Value::BytesPerSecond(rate) => format_byte_rate(rate),
@@ -226,6 +233,7 @@ impl<'a> Value<'a> {
             Value::None => (f64::INFINITY, ""),
             Value::Text(text) => (0.0, text),
             Value::Id(id) => (f64::from(id), ""),
+            Value::Percent(amount) | Value::GainPercent(amount) => (-f64::from(amount), ""),
             Value::Whole(amount)
             | Value::Bytes(amount)
             | Value::Milliseconds(amount)

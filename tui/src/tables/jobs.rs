@@ -97,12 +97,10 @@ const ALL_JOBS: TableSpec = TableSpec {
         ),
         Column::number("GAIN", 6, runs::GAIN_HELP, |data, index| {
             runs::gain(data.run_of_job(data.jobs.row(index)))
-        })
-        .shown_as(runs::show_gain),
+        }),
         Column::number("COVERED", 9, runs::COVERED_HELP, |data, index| {
             runs::covered(data.run_of_job(data.jobs.row(index)))
-        })
-        .shown_as(runs::show_covered),
+        }),
         Column::number("CORES", 8, "cores requested for each task", |data, index| {
             Value::Whole(data.jobs.row(index).cpus.into())
         }),

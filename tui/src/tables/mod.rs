@@ -11,6 +11,7 @@ mod runs;
 use strum::VariantArray;
 
 use crate::table::Table;
+use crate::table::spec::TableSpec;
 
 /// A view that fills the screen, in the order of the keys `1` to `5`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, VariantArray)]
@@ -59,18 +60,7 @@ pub(crate) enum Pane {
 
 impl Pane {
     pub(crate) fn tab(self) -> Tab {
-        match self {
-            Pane::Nodes
-            | Pane::Moves
-            | Pane::ActiveJobs
-            | Pane::BusyPrograms
-            | Pane::BusyFlows
-            | Pane::Users => Tab::Cluster,
-            Pane::Jobs => Tab::Jobs,
-            Pane::Programs => Tab::Processes,
-            Pane::Flows | Pane::Traffic | Pane::Callers => Tab::Flows,
-            Pane::Events => Tab::Events,
-        }
+        self.tab_and_spec().0
     }
 
     /// Returns whether the table is left out while it has no rows.
@@ -79,18 +69,23 @@ impl Pane {
     }
 
     pub(crate) fn new_table(self) -> Table {
-        let spec = match self {
-            Pane::Nodes => &nodes::NODES,
-            Pane::Moves => &moves::MOVES,
-            Pane::BusyPrograms | Pane::Programs => &programs::PROGRAMS,
-            Pane::BusyFlows | Pane::Flows => &flows::FLOWS,
-            Pane::Users => &nodes::USERS,
-            Pane::ActiveJobs => &jobs::ACTIVE_JOBS,
-            Pane::Jobs => &jobs::JOBS,
-            Pane::Traffic => &flows::TRAFFIC,
-            Pane::Callers => &programs::CALLERS,
-            Pane::Events => &events::EVENTS,
-        };
-        Table::new(spec, self == Pane::BusyPrograms)
+        Table::new(self.tab_and_spec().1, self == Pane::BusyPrograms)
+    }
+
+    fn tab_and_spec(self) -> (Tab, &'static TableSpec) {
+        match self {
+            Pane::Nodes => (Tab::Cluster, &nodes::NODES),
+            Pane::Moves => (Tab::Cluster, &moves::MOVES),
+            Pane::ActiveJobs => (Tab::Cluster, &jobs::ACTIVE_JOBS),
+            Pane::BusyPrograms => (Tab::Cluster, &programs::PROGRAMS),
+            Pane::BusyFlows => (Tab::Cluster, &flows::FLOWS),
+            Pane::Users => (Tab::Cluster, &nodes::USERS),
+            Pane::Jobs => (Tab::Jobs, &jobs::JOBS),
+            Pane::Programs => (Tab::Processes, &programs::PROGRAMS),
+            Pane::Flows => (Tab::Flows, &flows::FLOWS),
+            Pane::Traffic => (Tab::Flows, &flows::TRAFFIC),
+            Pane::Callers => (Tab::Flows, &programs::CALLERS),
+            Pane::Events => (Tab::Events, &events::EVENTS),
+        }
     }
 }

@@ -72,12 +72,10 @@ pub(super) static PROGRAMS: TableSpec = TableSpec {
         }),
         Column::number("GAIN", 3, runs::GAIN_HELP, |data, index| {
             runs::gain(data.run_of(process(data, index)))
-        })
-        .shown_as(runs::show_gain),
+        }),
         Column::number("COVERED", 7, runs::COVERED_HELP, |data, index| {
             runs::covered(data.run_of(process(data, index)))
-        })
-        .shown_as(runs::show_covered),
+        }),
         Column::number("CALLS/s", 5, "system calls forwarded to its home", calls),
         Column::number("THREADS", 9, "number of threads", |data, index| {
             Value::Whole(process(data, index).threads.into())
