@@ -20,9 +20,9 @@ pub(crate) mod tiles;
 pub use features::{feature_bits, summarize_features};
 pub use frames::resume_addresses;
 pub use level::{MicroarchLevel, TUNABLES};
-pub use registers::UnsupportedRegisters;
 use registers::convert_xsave_area;
 pub(crate) use registers::xsave_from_fxsave;
+pub use registers::{UnsupportedRegisters, xfeature_names};
 
 /// A set of CPU features: either those that a body requires or those that a node offers.
 ///
@@ -80,12 +80,6 @@ pub(crate) fn restore_xstate(task: &Stopped, thread: &ThreadImage, memory: &File
         frames::convert_signal_frames(memory, thread.registers.rsp, &local_area)?;
     }
     Ok(task.set_xstate(&converted)?)
-}
-
-/// Formats the names of the state components that are set in an XCR0 mask.
-#[must_use]
-pub fn xfeature_names(components: u64) -> String {
-    registers::component_names(components).join(", ")
 }
 
 /// Checks that the registers of all of a family's threads can be restored on this machine's CPU.

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket}
 
 use itertools::Itertools;
 use thiserror::Error;
+pub use transport::endpoint::is_local_address as is_local;
 
 use crate::config::{AGENT_PORT, NodeFile};
 use crate::interface;
@@ -53,12 +54,6 @@ fn local_address_hint(ip: IpAddr, local_ips: &[IpAddr]) -> String {
         return format!("; if {port} is meant as the port, write [{head}]:{port}");
     }
     if local_ips.is_empty() { String::new() } else { format!("; it has {}", local_ips.iter().join(", ")) }
-}
-
-/// Returns whether an address belongs to this machine.
-#[must_use]
-pub fn is_local(ip: IpAddr) -> bool {
-    !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
 
 /// Checks that an agent could listen at `listen` and be reached from the peer address `peer_ip`.

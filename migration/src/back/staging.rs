@@ -114,8 +114,8 @@ impl StagingMap {
         // If mapping a part failed, the memory there belongs to the program. Forget the part, so that `clear` does not
         // unmap it.
         let mut parts = parts.into_iter();
-        batch.run_reporting(remote, |is_mapped| {
-            if let Some((part, staging_range)) = parts.next().filter(|_| !is_mapped) {
+        batch.run_reporting(remote, |mapped| {
+            if let Some((part, staging_range)) = parts.next().filter(|_| mapped.is_err()) {
                 self.shifts.remove(part);
                 self.occupied.remove(staging_range);
             }
@@ -170,7 +170,7 @@ impl StagingMap {
             restore_vma_attributes(&mut other_calls, vma);
         }
         let mut results = Vec::new();
-        moves.run_reporting(remote, |has_moved| results.push(has_moved))?;
+        moves.run_reporting(remote, |result| results.push(result.is_ok()))?;
         for ((staged_at, part), has_moved) in moved.into_iter().zip(results) {
             // `mremap` fails if the kernel did not merge parts that were staged at different times.
             if !has_moved {

@@ -3,7 +3,7 @@
 //! The table omits kernel-only and hypervisor-only features, bug and speed flags, and hints that execute as no-ops
 //! elsewhere (`prefetchw`, `xacquire`, `endbr64`), because no program depends on those.
 
-use std::arch::x86_64::{__cpuid, __cpuid_count};
+use std::arch::x86_64::{__cpuid, __cpuid_count, CpuidResult};
 use std::fs;
 
 use machine::sys::xcr0;
@@ -14,16 +14,8 @@ use super::registers::{AMX, APX, AVX, AVX_512};
 struct CpuidRegister {
     leaf: u32,
     subleaf: u32,
-    register: Register,
+    register: fn(CpuidResult) -> u32,
     features: &'static [Feature],
-}
-
-#[derive(Clone, Copy)]
-enum Register {
-    Eax,
-    Ebx,
-    Ecx,
-    Edx,
 }
 
 /// A CPU feature: its `cpuid` bit, its name in `/proc/cpuinfo` (or in the kernel source, if it is not listed there),
@@ -32,17 +24,17 @@ type Feature = (u32, &'static str, u64);
 
 /// The `cpuid` registers that report features which user programs can use.
 const FEATURE_TABLE: [CpuidRegister; 11] = [
-    CpuidRegister { leaf: 1, subleaf: 0, register: Register::Edx, features: LEAF_1_EDX },
-    CpuidRegister { leaf: 1, subleaf: 0, register: Register::Ecx, features: LEAF_1_ECX },
-    CpuidRegister { leaf: 7, subleaf: 0, register: Register::Ebx, features: LEAF_7_0_EBX },
-    CpuidRegister { leaf: 7, subleaf: 0, register: Register::Ecx, features: LEAF_7_0_ECX },
-    CpuidRegister { leaf: 7, subleaf: 0, register: Register::Edx, features: LEAF_7_0_EDX },
-    CpuidRegister { leaf: 7, subleaf: 1, register: Register::Eax, features: LEAF_7_1_EAX },
-    CpuidRegister { leaf: 7, subleaf: 1, register: Register::Edx, features: LEAF_7_1_EDX },
-    CpuidRegister { leaf: 0xd, subleaf: 1, register: Register::Eax, features: LEAF_D_1_EAX },
-    CpuidRegister { leaf: 0x8000_0001, subleaf: 0, register: Register::Ecx, features: EXTENDED_1_ECX },
-    CpuidRegister { leaf: 0x8000_0001, subleaf: 0, register: Register::Edx, features: EXTENDED_1_EDX },
-    CpuidRegister { leaf: 0x8000_0008, subleaf: 0, register: Register::Ebx, features: EXTENDED_8_EBX },
+    CpuidRegister { leaf: 1, subleaf: 0, register: |out| out.edx, features: LEAF_1_EDX },
+    CpuidRegister { leaf: 1, subleaf: 0, register: |out| out.ecx, features: LEAF_1_ECX },
+    CpuidRegister { leaf: 7, subleaf: 0, register: |out| out.ebx, features: LEAF_7_0_EBX },
+    CpuidRegister { leaf: 7, subleaf: 0, register: |out| out.ecx, features: LEAF_7_0_ECX },
+    CpuidRegister { leaf: 7, subleaf: 0, register: |out| out.edx, features: LEAF_7_0_EDX },
+    CpuidRegister { leaf: 7, subleaf: 1, register: |out| out.eax, features: LEAF_7_1_EAX },
+    CpuidRegister { leaf: 7, subleaf: 1, register: |out| out.edx, features: LEAF_7_1_EDX },
+    CpuidRegister { leaf: 0xd, subleaf: 1, register: |out| out.eax, features: LEAF_D_1_EAX },
+    CpuidRegister { leaf: 0x8000_0001, subleaf: 0, register: |out| out.ecx, features: EXTENDED_1_ECX },
+    CpuidRegister { leaf: 0x8000_0001, subleaf: 0, register: |out| out.edx, features: EXTENDED_1_EDX },
+    CpuidRegister { leaf: 0x8000_0008, subleaf: 0, register: |out| out.ebx, features: EXTENDED_8_EBX },
 ];
 
 const LEAF_1_EDX: &[Feature] = &[
@@ -230,13 +222,7 @@ impl CpuidRegister {
         {
             return 0;
         }
-        let result = __cpuid_count(self.leaf, self.subleaf);
-        match self.register {
-            Register::Eax => result.eax,
-            Register::Ebx => result.ebx,
-            Register::Ecx => result.ecx,
-            Register::Edx => result.edx,
-        }
+        (self.register)(__cpuid_count(self.leaf, self.subleaf))
     }
 }
 

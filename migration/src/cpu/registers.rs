@@ -84,12 +84,13 @@ pub(super) fn enabled_components(area: &[u8]) -> u64 {
     XsaveArea::parse(area).enabled_mask
 }
 
-/// Returns the names of the state components in an XCR0 mask.
-pub(super) fn component_names(bits: u64) -> Vec<&'static str> {
+/// Formats the names of the state components that are set in an XCR0 mask.
+#[must_use]
+pub fn xfeature_names(bits: u64) -> String {
     let present = XSAVE_COMPONENTS.iter().filter(|component| bits & component.bit != 0);
     let mut names: Vec<_> = present.map(|component| component.name).collect();
     names.dedup();
-    names
+    names.join(", ")
 }
 
 /// Builds an XSAVE area from the FXSAVE registers of a CPU without XSAVE, which form the first part of an area.

@@ -1,14 +1,11 @@
 //! Finds CLONE_VM siblings: distinct processes that share one address space. Neither of them can migrate.
 
-use std::io;
 use std::time::{Duration, Instant};
 
 use machine::pid::LocalPid;
-use machine::procfs;
 use machine::sys::kcmp;
 
 use super::freeze::FrozenProcess;
-use super::sharers::all_pids;
 use crate::process::call_site::RecoveryArea;
 use crate::process::tracee::{TraceError, Waiter};
 
@@ -29,23 +26,9 @@ pub fn is_alone_in_memory(
     Ok(result.is_ok())
 }
 
-/// Searches all processes for a CLONE_VM sibling of `pid`.
-///
-/// # Errors
-/// Fails if the processes cannot be listed.
-pub(super) fn find_vm_sharer(pid: LocalPid) -> io::Result<Option<LocalPid>> {
-    Ok(find_lasting_vm_sharer(pid, all_pids()?))
-}
-
-/// Searches only the children of `pid` for a process that shares its address space (`CLONE_VM`), which is fast enough
-/// to do while the process is frozen.
-pub(super) fn find_child_vm_sharer(pid: LocalPid) -> Option<LocalPid> {
-    find_lasting_vm_sharer(pid, procfs::children(pid))
-}
-
 /// Returns the first of `others` that keeps sharing the address space. It waits briefly to rule out a `vfork` child,
 /// which wakes its parent before it releases the memory.
-fn find_lasting_vm_sharer(pid: LocalPid, others: impl IntoIterator<Item = LocalPid>) -> Option<LocalPid> {
+pub(super) fn find_vm_sharer(pid: LocalPid, others: impl IntoIterator<Item = LocalPid>) -> Option<LocalPid> {
     let started_at = Instant::now();
     others.into_iter().filter(|other| *other != pid).find(|other| {
         while kcmp::have_same_memory(pid, *other) {

@@ -45,7 +45,7 @@ pub fn find(pid: LocalPid) -> io::Result<Vec<Reason>> {
         }
     }
     if reasons.is_empty()
-        && let Some(sibling) = clone_vm::find_vm_sharer(pid)?
+        && let Some(sibling) = clone_vm::find_vm_sharer(pid, super::sharers::all_pids()?)
     {
         reasons.push(clone_vm_reason(sibling));
     }
@@ -86,7 +86,8 @@ pub fn find_for_checkpoint(pid: LocalPid) -> io::Result<Vec<Reason>> {
 
 fn frozen_obstacles(pid: LocalPid, status: &str) -> io::Result<Vec<Reason>> {
     let mut reasons = self_imposed_obstacles(pid, status)?;
-    reasons.extend(clone_vm::find_child_vm_sharer(pid).map(clone_vm_reason));
+    // Searching only the children is fast enough to do while the process is frozen.
+    reasons.extend(clone_vm::find_vm_sharer(pid, procfs::children(pid)).map(clone_vm_reason));
     Ok(reasons)
 }
 
@@ -119,7 +120,6 @@ fn clone_vm_reason(sibling: LocalPid) -> Reason {
 
 /// Returns the obstacles that a program can create by itself at any time.
 fn self_imposed_obstacles(pid: LocalPid, status: &str) -> io::Result<Vec<Reason>> {
-    let task = pid.to_string();
     let mut reasons = Vec::new();
     let threads = procfs::threads(pid)?;
     // Skip threads that have exited.
@@ -128,33 +128,25 @@ fn self_imposed_obstacles(pid: LocalPid, status: &str) -> io::Result<Vec<Reason>
     let thread_reasons: BTreeSet<Reason> = statuses.flat_map(|status| thread_obstacles(&status)).collect();
     reasons.extend(thread_reasons);
     reasons.extend(process_obstacles(pid, status, &ResourceLimits::read(pid)?));
+    let mut add = |text: &str| reasons.push(ReasonCode::ProcessState.because(text));
     if has_cpu_time_timer(pid) {
-        reasons
-            .push(ReasonCode::ProcessState.because("it has a timer that counts its CPU time (timer_create)"));
+        add("it has a timer that counts its CPU time (timer_create)");
     }
-    if procfs::state_letter(&format!("{task}/task/{task}"))? == 'Z' {
-        reasons.push(
-            ReasonCode::ProcessState.because("its main thread has ended while other threads still run"),
-        );
+    if procfs::state_letter(&format!("{pid}/task/{pid}"))? == 'Z' {
+        add("its main thread has ended while other threads still run");
     }
-    let count = threads.len();
-    if count > SLOTS_MAX as usize {
-        reasons.push(
-            ReasonCode::ProcessState
-                .because(format!("it has {count} threads; no more than {SLOTS_MAX} can be moved")),
-        );
+    if threads.len() > SLOTS_MAX as usize {
+        add(&format!("it has {} threads; no more than {SLOTS_MAX} can be moved", threads.len()));
     }
     let opened = open_files(pid);
     if let Some(what) = asynchronous_io_in_use(pid, &opened) {
-        reasons.push(ReasonCode::ProcessState.because(format!(
+        add(&format!(
             "it uses {what}, whose requests are kernel state that cannot be moved; start it without"
-        )));
+        ));
     }
     if opened.iter().any(|path| path.as_os_str() == format!("/proc/{pid}/mem").as_str()) {
-        reasons.push(ReasonCode::ProcessState.because(
-            "it has its own memory open as a file (/proc/self/mem), and writes to that would not \
-             reach the moved process",
-        ));
+        add("it has its own memory open as a file (/proc/self/mem), and writes to that would not \
+             reach the moved process");
     }
     Ok(reasons)
 }
@@ -362,7 +354,7 @@ mod tests {
             let limits =
                 format!("Max data size  {data}  unlimited\nMax address space  {address_space}  unlimited\n");
             is_near_memory_limit(
-                &ResourceLimits::from_text(limits),
+                &ResourceLimits::from(limits),
                 &format!("VmSize:\t8000 kB\nVmData:\t2000 kB\nThreads:\t{threads}\n"),
             )
         };

@@ -70,20 +70,12 @@ impl SyscallBatch {
     ) -> Result<u64, TraceError> {
         self.push_required(what, nr, args);
         let mut last = 0;
-        self.execute(remote, |result| last = result.unwrap_or(0))?;
+        self.run_reporting(remote, |result| last = result.unwrap_or(0))?;
         Ok(last)
     }
 
-    /// Like [`SyscallBatch::run`], but also reports to `on_result`, in order, whether each call succeeded.
+    /// Like [`SyscallBatch::run`], but also reports the result of each call to `on_result`, in order.
     pub(crate) fn run_reporting(
-        self,
-        remote: &mut Injector<'_>,
-        mut on_result: impl FnMut(bool),
-    ) -> Result<(), TraceError> {
-        self.execute(remote, |result| on_result(result.is_ok()))
-    }
-
-    fn execute(
         self,
         remote: &mut Injector<'_>,
         mut on_result: impl FnMut(Result<u64, Errno>),

@@ -126,7 +126,8 @@ fn send(pid: LocalPid, number: u64, file: BorrowedFd<'_>) -> Result<(), Errno> {
     if rustix::net::sockopt::socket_peercred(&socket)?.pid.as_raw_pid().cast_unsigned() != pid.get() {
         return Err(Errno(libc::EPERM));
     }
-    fds::send_without_waiting(socket.as_fd(), &[0], Some(file))
+    // The other process controls the socket's mode.
+    fds::send_with_flags(socket.as_fd(), &[0], Some(file), rustix::net::SendFlags::DONTWAIT)
 }
 
 /// Writes a `struct msghdr` for one data byte and one passed descriptor.

@@ -42,7 +42,7 @@ impl ReservedRegion {
     /// Finds free addresses between the mappings of a process. Returns `None` if its address space is full.
     #[must_use]
     pub fn find(layout: &Layout) -> Option<ReservedRegion> {
-        layout::free_range(layout, REGION_BYTES).map(|base| ReservedRegion { base })
+        layout::free_range_excluding(layout, &(0..0), REGION_BYTES).map(|base| ReservedRegion { base })
     }
 
     /// Like [`ReservedRegion::find`], for addresses that are free in several processes.

@@ -199,13 +199,7 @@ pub fn read_only_ranges(pid: LocalPid) -> Vec<Range<u64>> {
 }
 
 /// Finds an address at which `bytes` are free in the layout and likely to stay free, so that every node can use the
-/// same address.
-#[must_use]
-pub fn free_range(layout: &Layout, bytes: u64) -> Option<u64> {
-    free_range_excluding(layout, &(0..0), bytes)
-}
-
-/// Like [`free_range`], but also avoids `taken`, a range that is not part of the layout.
+/// same address. It also avoids `taken`, a range that is not part of the layout.
 #[must_use]
 pub(crate) fn free_range_excluding(layout: &Layout, taken: &Range<u64>, bytes: u64) -> Option<u64> {
     (0..FREE_RANGE_TRIES_MAX).map(|n| FIRST_RESERVED_REGION + n * RESERVED_REGION_STRIDE).find(|start| {

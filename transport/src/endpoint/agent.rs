@@ -43,11 +43,8 @@ pub struct AgentEndpoint {
 /// The queue for connections from joining nodes. Joins are refused unless a [`JoinListener`] exists.
 type JoinQueue = Arc<SyncMutex<Option<mpsc::Sender<Connection>>>>;
 
-/// Accepts connections from joining nodes. After it is dropped, they are refused.
-#[derive(Debug)]
-pub struct JoinListener {
-    accept_queue: mpsc::Receiver<Connection>,
-}
+/// Yields the connections of joining nodes, which are still unauthenticated. After it is dropped, they are refused.
+pub type JoinListener = mpsc::Receiver<Connection>;
 
 impl AgentEndpoint {
     /// Binds to `addr` and offers these protocol versions. With UDP port 0 the kernel chooses one. Must be called
@@ -133,9 +130,9 @@ impl AgentEndpoint {
 
     /// Starts accepting joining nodes until the returned listener is dropped. It replaces any earlier listener.
     pub fn listen_for_joins(&self) -> JoinListener {
-        let (queue, accept_queue) = mpsc::channel(JOIN_BACKLOG);
+        let (queue, listener) = mpsc::channel(JOIN_BACKLOG);
         *self.join_queue.lock() = Some(queue);
-        JoinListener { accept_queue }
+        listener
     }
 
     /// Closes all connections and waits up to a second for the peers to be notified.
@@ -144,13 +141,6 @@ impl AgentEndpoint {
         if let Some(other) = self.other_ip_version_endpoint.get() {
             close_endpoint(other).await;
         }
-    }
-}
-
-impl JoinListener {
-    /// Returns the next, still unauthenticated, joining node, or `None` once the endpoint is dropped. Cancel-safe.
-    pub async fn accept(&mut self) -> Option<Connection> {
-        self.accept_queue.recv().await
     }
 }
 

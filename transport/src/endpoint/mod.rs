@@ -33,6 +33,7 @@ pub use agent::{AgentEndpoint, JoinListener};
 pub use config::{Liveness, Options, PacketSize, TrafficProfile};
 pub use connection::{Closed, Connection, Peer};
 pub use error::{CertificateProblem, EndpointError};
+pub use socket::is_local_address;
 pub use tasks::Executor;
 pub use warden::WardenEndpoint;
 

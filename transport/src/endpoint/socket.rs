@@ -33,7 +33,8 @@ pub(super) fn bind_in_range(
 }
 
 /// Returns whether `ip` is an address of this machine.
-pub(super) fn is_local_address(ip: IpAddr) -> bool {
+#[must_use]
+pub fn is_local_address(ip: IpAddr) -> bool {
     !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 

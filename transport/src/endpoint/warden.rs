@@ -168,12 +168,12 @@ impl WardenEndpoint {
 
     /// Starts accepting connections from the warden with this key.
     pub fn allow_peer(&self, key: KeyHash) {
-        self.allowed_keys.allow(key);
+        self.allowed_keys.0.write().insert(key);
     }
 
     /// Stops accepting connections from the warden with this key. Its existing connections stay open.
     pub fn disallow_peer(&self, key: KeyHash) {
-        self.allowed_keys.disallow(key);
+        self.allowed_keys.0.write().remove(&key);
     }
 
     /// Connects to the warden at `addr`, which must have exactly this key and must allow this endpoint's key.

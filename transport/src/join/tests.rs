@@ -54,7 +54,7 @@ impl FirstNode {
         let addr = self.addr();
         let FirstNode { authority, joins, tokens, .. } = self;
         let serving = async {
-            let connection = joins.accept().await.unwrap();
+            let connection = joins.recv().await.unwrap();
             assert_eq!(*connection.peer(), Peer::Joiner);
             let peers = vec![addr.to_string()];
             let taken = |name: &str| name == "n1";
@@ -216,7 +216,7 @@ async fn the_token_secret_is_sent_only_to_the_pinned_cluster() {
         ),
         "{error:?}"
     );
-    assert!(timeout(Duration::from_millis(50), impostor.joins.accept()).await.is_err());
+    assert!(timeout(Duration::from_millis(50), impostor.joins.recv()).await.is_err());
 }
 
 #[tokio::test]
@@ -275,7 +275,7 @@ async fn garbage_datagrams_do_not_prevent_joining() {
 async fn a_joining_node_that_sends_no_request_is_dropped() {
     let mut first_node = FirstNode::new();
     let (_endpoint, silent) = dial_to_join(first_node.addr(), first_node.authority.pin()).await.unwrap();
-    let connection = first_node.joins.accept().await.unwrap();
+    let connection = first_node.joins.recv().await.unwrap();
     let served = with_timeout(serve_request(connection, async |_| {
         panic!("no request was sent, so `decide` must not run")
     }))

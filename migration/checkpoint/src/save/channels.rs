@@ -32,8 +32,8 @@ pub(super) struct Channels<'a> {
     opened: &'a [Opened],
     outsiders: &'a Outsiders,
     objects_by_inode: HashMap<(u64, u64), Object>,
-    pipes: Vec<Pipe>,
-    socket_pairs: Vec<SocketPair>,
+    pub(super) pipes: Vec<Pipe>,
+    pub(super) socket_pairs: Vec<SocketPair>,
 }
 
 impl<'a> Channels<'a> {
@@ -45,10 +45,6 @@ impl<'a> Channels<'a> {
             pipes: Vec::new(),
             socket_pairs: Vec::new(),
         }
-    }
-
-    pub(super) fn into_saved(self) -> (Vec<Pipe>, Vec<SocketPair>) {
-        (self.pipes, self.socket_pairs)
     }
 
     /// Saves a pipe or FIFO with its content, unless a process outside the tree could still use it.

@@ -159,7 +159,7 @@ impl<'a> DescriptorTables<'a> {
         if !reasons.is_empty() {
             return Err(SaveError::Obstacles(reasons));
         }
-        (description.pipes, description.socket_pairs) = channels.into_saved();
+        (description.pipes, description.socket_pairs) = (channels.pipes, channels.socket_pairs);
         Ok(self.separate_streams(description))
     }
 

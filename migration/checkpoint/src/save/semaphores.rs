@@ -117,7 +117,19 @@ impl SemaphoreSets {
     /// Returns the ID of a set in which the thread would have a semaphore adjusted at its exit.
     fn find_held(&self, remote: &mut Injector<'_>, memory: &File) -> Result<Option<u64>, SaveError> {
         let at = scratch::map(remote, memory)?;
-        let held = Probe { remote, memory, at, calls_left: 0, spare_calls: 0 }.find_held(self)?;
+        let mut budgets = HashMap::from([(0, usize::MAX), (self.user, usize::MAX)]);
+        let (mut spares, mut held) = (self.spare_calls.borrow_mut(), None);
+        'sets: for &Set { id, size, creator, .. } in &self.sets {
+            let calls_left = budgets.entry(creator).or_insert(FOREIGN_CALLS_MIN);
+            let spare_calls = spares.entry(creator).or_insert(SPARE_CALLS);
+            let mut probe = Probe { remote, memory, at, calls_left, spare_calls };
+            for first in (0..size).step_by(self.batch.into()) {
+                if probe.is_any_held(id, first..size.min(first.saturating_add(self.batch)))? {
+                    held = Some(id);
+                    break 'sets;
+                }
+            }
+        }
         scratch::unmap(remote, at)?;
         Ok(held)
     }
@@ -129,8 +141,8 @@ struct Probe<'a, 'w> {
     /// The address of the scratch page.
     at: u64,
     /// The remaining budget of calls for the creator of the current set.
-    calls_left: usize,
-    spare_calls: usize,
+    calls_left: &'a mut usize,
+    spare_calls: &'a mut usize,
 }
 
 /// The order of the operations of a probe.
@@ -145,25 +157,8 @@ enum Method {
 }
 
 impl Probe<'_, '_> {
-    fn find_held(&mut self, all: &SemaphoreSets) -> Result<Option<u64>, SaveError> {
-        let mut budgets = HashMap::from([(0, usize::MAX), (all.user, usize::MAX)]);
-        let mut spares = all.spare_calls.borrow_mut();
-        for &Set { id, size, creator, .. } in &all.sets {
-            let budget = budgets.entry(creator).or_insert(FOREIGN_CALLS_MIN);
-            let spare = spares.entry(creator).or_insert(SPARE_CALLS);
-            (self.calls_left, self.spare_calls) = (*budget, *spare);
-            for first in (0..size).step_by(all.batch.into()) {
-                if self.is_any_held(id, first..size.min(first.saturating_add(all.batch)))? {
-                    return Ok(Some(id));
-                }
-            }
-            (*budget, *spare) = (self.calls_left, self.spare_calls);
-        }
-        Ok(None)
-    }
-
     fn is_any_held(&mut self, id: u64, numbers: Range<u16>) -> Result<bool, SaveError> {
-        let is_exhausted = self.calls_left == 0 && self.spare_calls == 0;
+        let is_exhausted = *self.calls_left == 0 && *self.spare_calls == 0;
         if is_exhausted || !self.overflows(id, numbers.clone(), Method::RaiseFirst)? {
             return Ok(false);
         }
@@ -198,9 +193,9 @@ impl Probe<'_, '_> {
             let is_undone = |sign| sign == undone_sign && method != Method::WithoutUndo;
             let probing = itertools::iproduct!(numbers.clone(), steps, signs)
                 .map(|(number, step, sign)| encode(number, step * sign, is_undone(sign)));
-            match self.calls_left {
-                0 => self.spare_calls = self.spare_calls.saturating_sub(1),
-                _ => self.calls_left -= 1,
+            match *self.calls_left {
+                0 => *self.spare_calls = self.spare_calls.saturating_sub(1),
+                _ => *self.calls_left -= 1,
             }
             let impossible = [-i16::MAX, -1].map(|change| encode(0, change, false));
             let operations: Vec<[[u8; 2]; 3]> = probing.chain(impossible).collect();

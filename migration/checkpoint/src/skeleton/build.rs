@@ -10,6 +10,7 @@ use machine::sys::ptrace::{NO_CALL, Registers};
 use machine::sys::{Errno, confine, spawn};
 use migration::arrive::blank::take_over_stub;
 use migration::arrive::body::{THREAD_FLAGS, local_tids};
+use migration::arrive::confinement::set_capabilities;
 use migration::arrive::stub::BuildError;
 use migration::process::batch::SyscallBatch;
 use migration::process::memory::{open_memory, write_words};
@@ -19,8 +20,18 @@ use migration::process::tracee::{Running, Stopped, Waiter};
 use super::plan::{Plan, PlannedProcess};
 use super::{Inheritance, SkeletonError};
 
+/// Builds the skeleton of `plan`. Returns the PIDs that its processes have on this node.
+pub(super) fn build(
+    plan: &Plan,
+    inheritance: &Inheritance,
+    uid: u32,
+    waiter: &Waiter,
+) -> Result<Vec<u32>, SkeletonError> {
+    Builder { plan, inheritance, uid, waiter, processes: Vec::new() }.build()
+}
+
 /// Builds one skeleton. Its processes are killed if this process exits before they are released.
-pub(super) struct Builder<'a> {
+struct Builder<'a> {
     plan: &'a Plan,
     inheritance: &'a Inheritance,
     uid: u32,
@@ -35,17 +46,7 @@ struct EmptyProcess<'a> {
 }
 
 impl<'a> Builder<'a> {
-    pub(super) fn new(
-        plan: &'a Plan,
-        inheritance: &'a Inheritance,
-        uid: u32,
-        waiter: &'a Waiter,
-    ) -> Builder<'a> {
-        Builder { plan, inheritance, uid, waiter, processes: Vec::new() }
-    }
-
-    /// Returns the PIDs that the processes have on this node.
-    pub(super) fn build(mut self) -> Result<Vec<LocalPid>, SkeletonError> {
+    fn build(mut self) -> Result<Vec<u32>, SkeletonError> {
         for (index, PlannedProcess { position, .. }) in self.plan.processes.iter().enumerate() {
             let mut process = match position.parent {
                 _ if index == 0 => self.spawn_first(position.pid)?,
@@ -58,7 +59,7 @@ impl<'a> Builder<'a> {
             self.processes.push(process);
         }
         self.join_process_groups()?;
-        let pids = self.processes.iter().map(|process| process.pid).collect();
+        let pids = self.processes.iter().map(|process| process.pid.get()).collect();
         let mut finished = Vec::new();
         for (process, planned) in std::mem::take(&mut self.processes).into_iter().zip(&self.plan.processes) {
             finished.push(self.finish(process, planned)?);
@@ -87,7 +88,8 @@ impl<'a> Builder<'a> {
             batch.push_required("keeping capabilities", libc::SYS_prctl, [libc::PR_SET_KEEPCAPS as u64, 1]);
             batch.push_required("becoming the user", libc::SYS_setresuid, [self.uid.into(); 3]);
             batch.push_required("keeping capabilities", libc::SYS_prctl, [libc::PR_SET_KEEPCAPS as u64, 0]);
-            self.set_capabilities(&mut batch, &memory, confine::restore_capability()?.bits())?;
+            let scratch = self.plan.reserved_region.scratch_address();
+            set_capabilities(&mut batch, (&memory, scratch), confine::restore_capability()?.bits())?;
         }
         batch.push_required("clearing the dumpable flag", libc::SYS_prctl, [libc::PR_SET_DUMPABLE as u64, 0]);
         let keyrings = [libc::KEY_SPEC_USER_KEYRING, libc::KEY_SPEC_SESSION_KEYRING];
@@ -157,7 +159,7 @@ impl<'a> Builder<'a> {
         let drop_capability = |mut thread: Injector<'_>| {
             if self.uid != 0 {
                 let mut batch = SyscallBatch::default();
-                self.set_capabilities(&mut batch, &process.memory, 0)?;
+                set_capabilities(&mut batch, (&process.memory, scratch), 0)?;
                 batch.run(&mut thread)?;
             }
             Ok(thread.into_thread()?)
@@ -178,16 +180,6 @@ impl<'a> Builder<'a> {
             task.detach(0)?;
         }
         Ok(())
-    }
-
-    fn set_capabilities(
-        &self,
-        batch: &mut SyscallBatch,
-        memory: &File,
-        set: u64,
-    ) -> Result<(), SkeletonError> {
-        let scratch = self.plan.reserved_region.scratch_address();
-        Ok(migration::arrive::confinement::set_capabilities(batch, (memory, scratch), set)?)
     }
 
     fn take_over_new(&self, tid: LocalPid) -> Result<Injector<'a>, SkeletonError> {

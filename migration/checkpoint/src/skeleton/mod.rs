@@ -23,7 +23,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::caller::Mounts;
 use crate::link::Link;
-use build::Builder;
 use namespaces::PidNamespace;
 
 mod build;
@@ -117,13 +116,7 @@ fn receive_and_build(link: &Link, user: &Credentials, mounts: &Mounts) -> Result
     set_child_subreaper(Some(getpid())).map_err(Errno::from)?;
     confine::join_groups(user.gid, &user.groups)?;
     let waiter = Waiter::new()?;
-    let build = |inheritance: &Inheritance| -> Result<Vec<u32>, SkeletonError> {
-        Ok(Builder::new(&plan, inheritance, user.uid, &waiter)
-            .build()?
-            .into_iter()
-            .map(LocalPid::get)
-            .collect())
-    };
+    let build = |inheritance: &Inheritance| build::build(&plan, inheritance, user.uid, &waiter);
     let taken_id = match wait_for_free_ids(&plan).map_or_else(|| build(&inheritance), |id| Err(id_in_use(id)))
     {
         Ok(pids) => return Ok(Skeleton { pids, taken_id: None }),

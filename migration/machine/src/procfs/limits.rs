@@ -8,7 +8,7 @@ use super::read_text;
 use crate::pid::KernelPid;
 
 /// The resource limits of a process, as they were when they were read.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, derive_more::From)]
 pub struct ResourceLimits(String);
 
 impl ResourceLimits {
@@ -18,12 +18,6 @@ impl ResourceLimits {
     /// Fails if the process has exited.
     pub fn read(pid: impl KernelPid) -> io::Result<ResourceLimits> {
         read_text(format!("/proc/{pid}/limits")).map(ResourceLimits)
-    }
-
-    /// Wraps the text of a `limits` file.
-    #[must_use]
-    pub fn from_text(text: String) -> ResourceLimits {
-        ResourceLimits(text)
     }
 
     /// Returns a limit, or `None` if the file lacks it, as that of an exiting process does.

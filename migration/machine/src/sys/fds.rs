@@ -27,19 +27,11 @@ pub fn send(socket: BorrowedFd<'_>, data: &[u8], fd: Option<BorrowedFd<'_>>) -> 
     send_with_flags(socket, data, fd, SendFlags::empty())
 }
 
-/// Like [`send`], for a socket whose mode another process controls.
+/// Like [`send`], with further flags.
 ///
 /// # Errors
 /// The errno of sendmsg(2).
-pub fn send_without_waiting(
-    socket: BorrowedFd<'_>,
-    data: &[u8],
-    fd: Option<BorrowedFd<'_>>,
-) -> Result<(), Errno> {
-    send_with_flags(socket, data, fd, SendFlags::DONTWAIT)
-}
-
-fn send_with_flags(
+pub fn send_with_flags(
     socket: BorrowedFd<'_>,
     data: &[u8],
     fd: Option<BorrowedFd<'_>>,

@@ -38,10 +38,11 @@ print(end='x', flush=True); os.read(0, 1)",
         (LocalPid::new(child.id()), 3, 0)
     );
     assert_eq!((sharers.shared_bytes(), sharers.add_new_members().unwrap()), (1 << 16, false));
+    let pid = LocalPid::new(child.id());
     assert_eq!(
         (
-            clone_vm::find_vm_sharer(LocalPid::new(child.id())).unwrap(),
-            clone_vm::find_child_vm_sharer(LocalPid::new(child.id()))
+            clone_vm::find_vm_sharer(pid, all_pids().unwrap()),
+            clone_vm::find_vm_sharer(pid, procfs::children(pid))
         ),
         (None, None)
     );
@@ -232,8 +233,9 @@ libc, stack = ctypes.CDLL(None), ctypes.create_string_buffer(1 << 16)
 libc.clone(libc.getchar, ctypes.byref(stack, 1 << 15), 0x100 | 17, None)
 print(end='x', flush=True); os.wait()",
     );
-    let found = clone_vm::find_child_vm_sharer(LocalPid::new(child.id()));
-    assert!(found.is_some() && found == clone_vm::find_vm_sharer(LocalPid::new(child.id())).unwrap());
+    let pid = LocalPid::new(child.id());
+    let found = clone_vm::find_vm_sharer(pid, procfs::children(pid));
+    assert!(found.is_some() && found == clone_vm::find_vm_sharer(pid, all_pids().unwrap()));
     stop(child);
 }
 

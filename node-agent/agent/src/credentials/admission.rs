@@ -263,7 +263,7 @@ pub(crate) async fn serve_joins(
 ) {
     admitter.ca_keys.wait_for_any().await;
     let mut joins = endpoint.listen_for_joins();
-    while let Some(connection) = joins.accept().await {
+    while let Some(connection) = joins.recv().await {
         let (admitter, events) = (admitter.clone(), events.clone());
         tokio::spawn(async move {
             let from = connection.remote_address();

@@ -13,19 +13,11 @@ use crate::addr::KeyHash;
 
 /// A certificate verifier that accepts only an allowlist of keys, regardless of who signed the certificates.
 #[derive(Debug)]
-pub(in crate::endpoint) struct PinnedKeys(RwLock<HashSet<KeyHash>>);
+pub(in crate::endpoint) struct PinnedKeys(pub(in crate::endpoint) RwLock<HashSet<KeyHash>>);
 
 impl PinnedKeys {
     pub(in crate::endpoint) fn new(keys: impl IntoIterator<Item = KeyHash>) -> PinnedKeys {
         PinnedKeys(RwLock::new(keys.into_iter().collect()))
-    }
-
-    pub(in crate::endpoint) fn allow(&self, key: KeyHash) {
-        self.0.write().insert(key);
-    }
-
-    pub(in crate::endpoint) fn disallow(&self, key: KeyHash) {
-        self.0.write().remove(&key);
     }
 
     fn check_pinned(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
