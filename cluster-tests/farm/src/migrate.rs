@@ -30,8 +30,9 @@ pub(super) fn balance(world: &mut World<'_>, node: usize) {
 fn migrate_by_benefit(world: &mut World<'_>, node: usize) {
     let tunables = world.tunables;
     let jobs = world.machines[node].jobs.clone();
-    let residents: Vec<Resident> = jobs.iter().map(|job| resident(world, *job)).collect();
+    let mut residents: Vec<Resident> = jobs.iter().map(|job| resident(world, *job)).collect();
     let here = surroundings(world, node, &residents);
+    here.choose_for_memory(&mut residents, |index| restraints(world, jobs[index]).is_empty(), &tunables);
     let verdict = |(job, resident): (&usize, _)| {
         decide(Facts::Here(resident, &here), restraints(world, *job), &tunables)
     };

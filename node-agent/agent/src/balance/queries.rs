@@ -37,7 +37,7 @@ impl Survey<'_> {
         let (record, mut stay_reason, mut last_failure) = (state.records.get(first), None, None);
         if measured.is_some() && state.gate.is_enabled() && !context.is_away(first) {
             stay_reason =
-                self.judge(measured.as_slice()).and_then(|(.., verdicts)| verdicts[0].stay_reason());
+                self.stay_reasons().find(|(usage, _)| usage.process == *first).and_then(|(_, reason)| reason);
             last_failure = record.and_then(|record| record.last_failure.clone());
         }
         // The usage of a family that is away is what its guest reported at its last migration.
@@ -46,6 +46,15 @@ impl Survey<'_> {
         let last_pages = record.and_then(|record| record.shared_pages);
         let shared_memory = state.sharers.describe(context, pid, first, last_pages, state.access_load(first));
         Explanation { gains, shared_memory, stay_reason, last_failure }
+    }
+
+    /// Judges all families here together, as a balancing pass does, because they compete to relieve memory.
+    fn stay_reasons(&self) -> impl Iterator<Item = (FamilyUsage, Option<StayReason>)> {
+        let usages = self.state.usages(self.context);
+        let mut verdicts = self.judge(&usages).map(|(.., verdicts)| verdicts).unwrap_or_default().into_iter();
+        usages
+            .into_iter()
+            .map(move |usage| (usage, verdicts.next().and_then(|verdict| verdict.stay_reason())))
     }
 
     /// Returns the estimated benefit of migrating a process of this home to each other node.
@@ -137,12 +146,9 @@ impl Survey<'_> {
             let speed = load.with_speed_if_similar(&home?).speed() / home?.speed();
             Some((context.peers.name_of_number(load.node), speed))
         };
-        let mut usages = state.usages(context);
-        usages.retain(|usage| usage.process.home == context.me.id);
-        let verdicts = self.judge(&usages).map(|(.., verdicts)| verdicts).unwrap_or_default();
-        let loads = usages.iter().enumerate().map(|(index, usage)| {
+        let own = self.stay_reasons().filter(|(usage, _)| usage.process.home == context.me.id);
+        let loads = own.map(|(usage, stay_reason)| {
             let role = state.meter.get(&usage.process).map(|measured| measured.role).unwrap_or_default();
-            let stay_reason = verdicts.get(index).and_then(|verdict| verdict.stay_reason());
             (usage.process.pid, ProcessLoad { demand: usage.demand, role, stay_reason })
         });
         RunConditions {
