@@ -96,6 +96,12 @@ impl MigrationHistory {
             && (cause != Cause::Benefit || !is_bouncing)
     }
 
+    /// Returns when `node` has last refused the process.
+    #[must_use]
+    pub fn refused_at(&self, node: NodeNumber) -> Option<Duration> {
+        self.refused_by.iter().find(|(refuser, _)| *refuser == node).map(|(_, at)| *at)
+    }
+
     /// Returns whether the process has left `node` within [`Tunables::no_return_period`].
     #[must_use]
     pub fn has_recently_left(&self, node: NodeNumber, now: Duration, tunables: &Tunables) -> bool {

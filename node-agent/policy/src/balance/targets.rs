@@ -51,16 +51,22 @@ pub fn may_be_same_version(wardens_are_current: Option<bool>, node_is_current: O
 
 /// Removes the targets that are not allowed, and replaces each with one of the least loaded `spare_nodes` that is. A
 /// guest proposes only a few targets, and does not know which of them the family can use.
+///
+/// Nodes that have refused the family come last. Otherwise their refusals could expire before a willing node is asked.
 pub fn replace_unusable_targets(
     targets: &mut Vec<(LoadEntry, Estimate)>,
     spare_nodes: &[NodeLoad],
+    history: &MigrationHistory,
     is_allowed: impl Fn(NodeNumber) -> bool,
 ) {
     let removed = targets.extract_if(.., |(target, _)| !is_allowed(NodeNumber(target.node))).count();
     let is_listed = |node: NodeNumber| targets.iter().any(|(target, _)| target.node == node.0);
     let usable = spare_nodes.iter().filter(|spare| !is_listed(spare.node) && is_allowed(spare.node));
-    let replacements = eviction_targets(usable, None, removed);
-    targets.extend(replacements);
+    let mut replacements = eviction_targets(usable, None, usize::MAX);
+    let refused_at = |(target, _): &(LoadEntry, Estimate)| history.refused_at(NodeNumber(target.node));
+    replacements.sort_by_key(refused_at);
+    targets.extend(replacements.into_iter().take(removed));
+    targets.sort_by_key(refused_at);
 }
 
 /// Returns up to `count` nodes to ask to take an evicted process: the preferred node `first`, and then, as fallbacks,
@@ -95,8 +101,26 @@ mod tests {
         let node = |number| NodeLoad::new(NodeNumber(number), 1.0, 1.0, 1000.0).unwrap();
         let nodes: Vec<NodeLoad> = (1..=40).map(node).collect();
         let mut targets = eviction_targets(nodes.iter(), Some(NodeNumber(1)), 16);
-        replace_unusable_targets(&mut targets, &nodes, |node| [3, 40].contains(&node.0));
+        replace_unusable_targets(&mut targets, &nodes, &MigrationHistory::default(), |node| {
+            [3, 40].contains(&node.0)
+        });
         assert_eq!(targets.iter().map(|(target, _)| target.node).collect::<Vec<_>>(), [3, 40]);
+    }
+
+    #[test]
+    fn an_eviction_reaches_the_one_node_that_does_not_refuse() {
+        let node = |number| NodeLoad::new(NodeNumber(number), 1.0, 1.0, 1000.0).unwrap();
+        let (nodes, tunables): (Vec<NodeLoad>, _) = ((1..=40).map(node).collect(), Tunables::default());
+        let mut history = MigrationHistory::default();
+        let asked = (0..40).map(|attempt| {
+            let now = Duration::from_secs(5 * attempt);
+            let mut targets = eviction_targets(nodes.iter(), None, tunables.target_queries_max);
+            let is_allowed = |node| history.may_go_to(node, Cause::Drain, now, &tunables);
+            replace_unusable_targets(&mut targets, &nodes, &history, is_allowed);
+            history.record_refusal(NodeNumber(targets[0].0.node), now);
+            targets[0].0.node
+        });
+        assert!(asked.eq(1..=40));
     }
 
     #[test]
