@@ -311,10 +311,10 @@ pub struct ProcessDetails {
     /// Whether the process is pinned or was moved manually, so that load balancing leaves it alone.
     pub pinned: bool,
     /// For the first process of a run or job, how that has done so far.
-    #[serde(default, with = "added", skip_serializing_if = "Option::is_none")]
+    #[serde(default, with = "added", skip_serializing_if = "added::is_none_in_json")]
     pub run: Option<RunOutlook>,
     /// The kind of reason in `hold`. It is absent if the caller may not read that, or if the home has release 0.3.0 or earlier.
-    #[serde(rename = "hold_code", default, with = "added", skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "hold_code", default, with = "added", skip_serializing_if = "added::is_none_in_json")]
     pub obstacle_code: Option<ReasonCode>,
 }
 

@@ -41,6 +41,12 @@ pub fn not_in_json<T>(_: &T) -> bool {
     !extensible::is_in_msgpack()
 }
 
+/// Returns whether to skip an optional field. The [extensible] encoding keeps it, because the next field would take its place.
+#[must_use]
+pub fn is_none_in_json<T>(value: &Option<T>) -> bool {
+    value.is_none() && not_in_json(value)
+}
+
 /// Like [`added`](self), for an enum that may gain variants: a reader that does not know the variant gets the default.
 /// The value is nested as a byte string, so that a failure to decode it leaves the rest of the message readable. Use it
 /// together with [`not_in_json`].

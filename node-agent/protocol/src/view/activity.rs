@@ -31,7 +31,7 @@ pub struct LoggedEvent {
     pub user: Option<String>,
     /// The kind of reason for an automatic migration, a failed migration, or a job that waits or cannot be suspended or
     /// resumed. It is absent if `text` does not show the reason to the caller, and in the events of release 0.3.0 or earlier.
-    #[serde(default, with = "added", skip_serializing_if = "Option::is_none")]
+    #[serde(default, with = "added", skip_serializing_if = "added::is_none_in_json")]
     pub reason_code: Option<ReasonCode>,
 }
 
