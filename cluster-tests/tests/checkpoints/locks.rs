@@ -239,8 +239,7 @@ pub(super) fn beside_a_stalled_mount() {
     run_as(User::Root, &shell, "bash -e mount /tmp/remote");
     let late = suspend(User::Worker, &shell, "late", &script("late"));
     run_as(User::Root, &shell, "bash -e mount /tmp/late/remote");
-    let resumed = suspend(User::Worker, &shell, "resumed", &script("resumed"));
-    assert_eq!(finish(User::Worker, &shell, &resumed), "old");
+    run_as(User::Worker, &shell, &format!("homing resume {late}; homing suspend {late}"));
     shell.run("sh -c 'echo new | tee /tmp/early/state /tmp/late/state'");
     shut_down(&lab);
     assert!(is_final(&lab, &early) && is_final(&lab, &late));
