@@ -59,14 +59,14 @@ pub fn replace_unusable_targets(
     history: &MigrationHistory,
     is_allowed: impl Fn(NodeNumber) -> bool,
 ) {
-    let removed = targets.extract_if(.., |(target, _)| !is_allowed(NodeNumber(target.node))).count();
+    let count = targets.len();
+    targets.retain(|(target, _)| is_allowed(NodeNumber(target.node)));
     let is_listed = |node: NodeNumber| targets.iter().any(|(target, _)| target.node == node.0);
     let usable = spare_nodes.iter().filter(|spare| !is_listed(spare.node) && is_allowed(spare.node));
-    let mut replacements = eviction_targets(usable, None, usize::MAX);
-    let refused_at = |(target, _): &(LoadEntry, Estimate)| history.refused_at(NodeNumber(target.node));
-    replacements.sort_by_key(refused_at);
-    targets.extend(replacements.into_iter().take(removed));
-    targets.sort_by_key(refused_at);
+    let replacements = eviction_targets(usable, None, usize::MAX);
+    targets.extend(replacements);
+    targets.sort_by_key(|(target, _)| history.refused_at(NodeNumber(target.node)));
+    targets.truncate(count);
 }
 
 /// Returns up to `count` nodes to ask to take an evicted process: the preferred node `first`, and then, as fallbacks,
