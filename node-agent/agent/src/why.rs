@@ -91,6 +91,8 @@ impl PlacementQuery {
         let failure = last_failure.map(|failure| ("failed", format!("its last migration failed: {failure}")));
         let stay = stay_reason.and_then(|reason| Some((reason.code(), describe_stay(reason)?)));
         let (stay_code, stays_home) = stay.or(failure).unzip();
+        // The balancer's verdict says nothing about a process that cannot migrate.
+        let stay_code = stay_code.or(stay_reason.filter(|_| obstacles.is_empty()).map(StayReason::code));
         let mut report = WhyReport {
             pid,
             command: process.comm.clone(),
@@ -103,7 +105,7 @@ impl PlacementQuery {
             memory_bytes: None,
             shared_memory,
             stays_home,
-            stay_code: stay_code.or(stay_reason.map(StayReason::code)).map(str::to_owned),
+            stay_code: stay_code.map(str::to_owned),
             forwarded_calls: family.map_or(0, |family| family.status.calls),
             cached_calls: family.map_or(0, |family| family.status.cached_calls),
             file_cache_off: family

@@ -120,7 +120,7 @@ pub struct WhyReport {
     #[serde(default, with = "transport::wire::added")]
     pub recovery: Option<String>,
     /// Why load balancing keeps the process at home, as a stable keyword such as `coordinator`, `no_gain` or `failed`. It
-    /// is also set where `stays_home` has no text.
+    /// is also set where `stays_home` has no text, unless `holds` has a reason.
     #[serde(default, with = "transport::wire::added")]
     pub stay_code: Option<String>,
     /// The kind of reason in `file_cache_off`; `None` also if release 0.3.0 or earlier has given the reason.
