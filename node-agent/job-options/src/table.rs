@@ -50,7 +50,7 @@ pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
             .shown(|job| job.request?.comment.clone());
         slurm_only("qos").slurm("qos:q=", |_, _| Ok(())).read_from("SBATCH_QOS").echoed_in("SLURM_JOB_QOS");
         /// Number of cores that each task keeps busy, or 0 if it mostly waits; passed to it in HOMING_CPUS
-        flag("cpus N", Amount, str::parse, |job, cpus| job.cpus = Some(cpus)).short('c').with_default(unset.cpus())
+        flag("cpus N", Amount, parse_count, |job, cpus| job.cpus = Some(cpus)).short('c').with_default(unset.cpus())
             .overrides(|job| job.slurm.is_exclusive = false)
             .slurm("cpus-per-task:c=", |job, given| given.count().map(|n| job.slurm.cpus_per_task = Some(n)))
             .slurm("cpus-per-gpu=", |job, given| given.count().map(|n| job.slurm.cpus_per_gpu = Some(n)))
@@ -62,7 +62,7 @@ pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
                 given.count().map(|n| job.slurm.tasks_per_node = Some(n))
             })
             .echoed_in("SLURM_NTASKS_PER_NODE")
-            .updated(str::parse, JobChange::Cpus, "The number of cores of each task, while none runs")
+            .updated(parse_count, JobChange::Cpus, "The number of cores of each task, while none runs")
             .scontrol(&["NumCPUs"], "a number above 0", |text| text.parse().ok().filter(|n| *n > 0).map(JobChange::Cpus))
             .shown(|job| Some(job.row.cpus.to_string()))
             .summarized(|job, _| Some(counted(job.cpus, "core")));
@@ -72,7 +72,7 @@ pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
             .titled("resources")
             .shown(|job| Some(job.details.resources.iter().map(|(name, n)| format!("{name}={n}")).join(", ")));
         /// Number of GPUs for each task, which gets their IDs in CUDA_VISIBLE_DEVICES and stays at its home
-        flag("gpus N", Amount, str::parse, |job, count| request_devices(job, (GPU_RESOURCE.into(), count)))
+        flag("gpus N", Amount, parse_count, |job, count| request_devices(job, (GPU_RESOURCE.into(), count)))
             .slurm("gpus:G=", slurm::gpus).read_from("SBATCH_GPUS").echoed_in("SLURM_GPUS")
             .slurm("gpus-per-node=", slurm::gpus).echoed_in("SLURM_GPUS_PER_NODE")
             .slurm("gpus-per-task=", slurm::gpus).echoed_in("SLURM_GPUS_PER_TASK")
@@ -220,6 +220,10 @@ pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
         switch("env-all", |job| job.inherits_all = true);
     }
 });
+
+fn parse_count(text: &str) -> Result<u32, values::ValueError> {
+    parse_at_most(text, u32::MAX)
+}
 
 fn parse_priority(text: &str) -> Result<u8, values::ValueError> {
     parse_at_most(text, PRIORITY_MAX)
