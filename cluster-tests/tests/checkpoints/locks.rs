@@ -225,20 +225,25 @@ pub(super) fn in_a_recreated_directory() {
     }
 }
 
-/// FUSE mounts whose server never answers delay no save. Those of the suspension and a later one each hold their job once.
+/// FUSE mounts whose server never answers delay no save or resumption, even on a saved directory or a name of the journal.
+/// Those of the suspension and a later one each hold their job once.
 pub(super) fn beside_a_stalled_mount() {
     let mut lab = cluster(1, NO_BALANCING);
     let shell = Shell::on_disk(&lab, "stalled");
-    let mount = "mknod fuse c 10 229; exec 3<>fuse; rm fuse; mkdir $1; \
-        mount -ict fuse -o fd=3,rootmode=40000,user_id=0,group_id=0,allow_other stalled $1; \
+    let mount = "mknod fuse c 10 229; exec 3<>fuse; rm fuse; mkdir -p $1; \
+        mount -ict fuse -o fd=3,rootmode=40000,group_id=0,$2 stalled $1; \
         setsid -f sleep infinity >&- 2>&-";
     shell.write("mount", &format!("cd /dev; {mount}"));
-    let script =
-        |name| format!("mkdir /tmp/{name}; echo old >/tmp/{name}/state; PAUSE; cat /tmp/{name}/state");
+    let script = |name| {
+        format!("mkdir -p /tmp/{name}/saved; echo old >/tmp/{name}/state; PAUSE; cat /tmp/{name}/state")
+    };
     let early = suspend(User::Worker, &shell, "early", &script("early"));
-    run_as(User::Root, &shell, "bash -e mount /tmp/remote");
+    run_as(User::Root, &shell, &format!("bash -e mount /tmp/remote user_id={}", User::Worker.id()));
     let late = suspend(User::Worker, &shell, "late", &script("late"));
-    run_as(User::Root, &shell, "bash -e mount /tmp/late/remote");
+    let journal = format!("/dev/shm/.homing-restored-{}-7", User::Worker.id());
+    for path in ["/tmp/late/saved", "/tmp/early/saved", &journal] {
+        run_as(User::Root, &shell, &format!("bash -e mount {path} user_id=0,allow_other"));
+    }
     run_as(User::Worker, &shell, &format!("homing resume {late}; homing suspend {late}"));
     shell.run("sh -c 'echo new | tee /tmp/early/state /tmp/late/state'");
     shut_down(&lab);
@@ -246,13 +251,14 @@ pub(super) fn beside_a_stalled_mount() {
     reboot(&mut lab);
     let shell = Shell::on_disk(&lab, "stalled");
     shell.stop();
-    for (id, named) in [(early, "/tmp/*"), (late, "/tmp/remote")] {
-        assert_fails(
-            &shell,
-            &format!("homing resume {id}"),
-            6,
-            &format!("{named} (it could not be searched"),
+    for (id, named) in [(early, "/tmp/early/*"), (late, "/tmp/remote")] {
+        // Several obstacles are listed in a file.
+        let script = format!(
+            "homing resume {id} 2>reason || cat reason $(grep -o '/tmp/.homing-restored-lacks-[[:alnum:]]*' reason)"
         );
+        shell.write("reasons", &script);
+        let reasons = shell.run("sh reasons");
+        assert!(reasons.contains(&format!("{named} (it could not be searched")), "{reasons}");
         assert_eq!(finish(User::Worker, &shell, &id), "new");
     }
 }

@@ -17,6 +17,7 @@ mod fingerprint;
 pub mod keeper;
 pub mod link;
 mod listing;
+mod mounts;
 mod ownership;
 pub mod restore;
 pub mod save;

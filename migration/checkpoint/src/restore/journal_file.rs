@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use crate::mounts::is_remote;
 use crate::ownership::is_own;
 
 /// Opens and locks the user's journal. Other users can take any name, so it has the first one that was free.
@@ -14,7 +15,14 @@ pub(super) fn open_journal(directory: &Path) -> io::Result<File> {
     let mut options = File::options();
     options.read(true).write(true).create(true).mode(0o600).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
     for path in find_journal(directory)?.into_iter().chain(candidates) {
-        let is_taken = || fs::symlink_metadata(&path).is_ok_and(|found| !is_journal(&found));
+        let is_taken = || {
+            // Another user's FUSE mount denies even its attributes.
+            is_remote(&path)
+                || fs::symlink_metadata(&path).map_or_else(
+                    |error| error.kind() == io::ErrorKind::PermissionDenied,
+                    |found| !is_journal(&found),
+                )
+        };
         if is_taken() {
             continue;
         }
@@ -31,7 +39,8 @@ pub(super) fn open_journal(directory: &Path) -> io::Result<File> {
 pub(super) fn find_journal(directory: &Path) -> io::Result<Option<PathBuf>> {
     let (entries, prefix) = (fs::read_dir(directory)?.flatten(), own_prefix());
     let named = entries.filter(|entry| entry.file_name().as_bytes().starts_with(prefix.as_bytes()));
-    let existing = named.filter(|entry| entry.metadata().is_ok_and(|found| is_journal(&found)));
+    let existing = named
+        .filter(|entry| !is_remote(&entry.path()) && entry.metadata().is_ok_and(|found| is_journal(&found)));
     Ok(existing.map(|entry| entry.path()).min())
 }
 

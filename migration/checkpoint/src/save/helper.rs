@@ -113,11 +113,12 @@ pub fn write_update(
     user: &Credentials,
     search_deadline: Instant,
 ) -> io::Result<Writers> {
-    let tree = read_as_user(checkpoint, output, existed, user)?.description;
+    let mut tree = read_as_user(checkpoint, output, existed, user)?.description;
+    let has_dropped = tree.drop_hidden_files();
     output.set_len(0)?;
     let mut entries = update::read_again(&tree)?;
     entries.extend(later::list(&tree, &entries, &TEMPORARY_DIRECTORIES.map(Path::new), search_deadline));
-    if !update::are_same(&entries, &tree.temporary) {
+    if has_dropped || !update::are_same(&entries, &tree.temporary) {
         file::finish(output, 0, &file::encode(&entries).ok_or(io::ErrorKind::FileTooLarge)?)?;
     }
     Ok(Writers::of(&entries))
@@ -134,7 +135,8 @@ pub fn keep_temporary_files(
     existed: Option<&File>,
     user: &Credentials,
 ) -> io::Result<()> {
-    let checkpoint = read_as_user(checkpoint, update, existed, user)?;
+    let mut checkpoint = read_as_user(checkpoint, update, existed, user)?;
+    checkpoint.description.drop_hidden_files();
     let tree = &checkpoint.description;
     if may_be_cleaned(&tree.origin) {
         keep_from_cleaners(tree);

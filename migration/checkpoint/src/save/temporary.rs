@@ -16,6 +16,7 @@ use crate::TEMPORARY_DIRECTORIES;
 use crate::description::{
     Description, ForeignEntry, Guess, Object, Omission, Process, SavedPath, TemporaryEntry,
 };
+use crate::mounts::Mounts;
 use crate::restore::{EarlierRestores, earlier_restores};
 use evidence::Evidence;
 pub(super) use evidence::History;
@@ -26,14 +27,12 @@ use files::{
 };
 use foreign::NamedPaths;
 use mentions::{Mention, Mentions, Source};
-use mounts::Mounts;
 
 mod evidence;
 mod files;
 mod foreign;
 pub(super) mod later;
 mod mentions;
-mod mounts;
 pub(super) mod update;
 pub(super) mod writers;
 

@@ -102,6 +102,14 @@ impl MountLine<'_> {
         })
     }
 
+    /// Returns whether this is a FUSE mount of that user.
+    #[must_use]
+    pub fn is_fuse_of(&self, uid: u32) -> bool {
+        self.superblock_options
+            .split(|byte| *byte == b',')
+            .any(|option| option == format!("user_id={uid}").as_bytes())
+    }
+
     /// Returns whether the mount has an option such as `noatime`.
     fn has_option(&self, wanted: &str) -> bool {
         self.options.split(|byte| *byte == b',').any(|option| option == wanted.as_bytes())

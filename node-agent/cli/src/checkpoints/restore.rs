@@ -40,8 +40,9 @@ pub(crate) fn restore_program(common: &CommonArgs, args: &RestoreArgs) -> Result
     let file = open_regular(&args.file).map_err(FormatError::Read).map_err(RestoreError::from);
     let file = file.map_err(|error| error.to_failure(&what))?;
     claim(&file).map_err(|why| Failure::new(ExitCode::NotStarted, &what, why))?;
-    let checkpoint =
+    let mut checkpoint =
         CheckpointFile::open(file).map_err(|error| RestoreError::from(error).to_failure(&what))?;
+    checkpoint.description.drop_hidden_files();
     let tree = &checkpoint.description;
     let origin = ProgramOrigin { pid: tree.processes[0].pid(), started_unix_ms: tree.origin.started_unix_ms };
     let mut others = running_restores(common).map_err(not_started)?.into_iter();

@@ -16,6 +16,7 @@ use super::item::find;
 use super::{Journal, Lacking, Obstacle, RestoreError, file_error};
 use crate::description::{Description, Origin, SavedPath, TemporaryEntry, TemporaryItem};
 use crate::file::overwrite;
+use crate::mounts::is_remote;
 use crate::ownership::is_own;
 use crate::restore::JOURNAL_PREFIX;
 
@@ -75,7 +76,7 @@ pub(super) fn has_changed_directory(top: &Path, since_unix_ms: u64) -> bool {
         }
         let children = fs::read_dir(path).into_iter().flatten().flatten();
         let directories = children.filter(|child| child.file_type().is_ok_and(|kind| kind.is_dir()));
-        remaining.extend(directories.map(|child| child.path()));
+        remaining.extend(directories.map(|child| child.path()).filter(|path| !is_remote(path)));
     }
     false
 }

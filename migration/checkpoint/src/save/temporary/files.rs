@@ -16,8 +16,8 @@ use rustix::fs::{
     Dir, FileType, OFlags, StatVfsMountFlags, Statx, fstatvfs, getxattr, listxattr, listxattr_query,
 };
 
-use super::mounts::local_attributes;
 use crate::description::{SavedPath, TemporaryEntry, TemporaryItem};
+use crate::mounts::local_attributes;
 use crate::ownership::{group_of, is_own};
 use crate::restore::JOURNAL_PREFIX;
 use crate::{PAM_TMPDIR_NAME, file, fingerprint};

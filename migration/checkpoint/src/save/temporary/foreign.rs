@@ -5,7 +5,6 @@
 //! memory. A path within a text proves nothing: it may be in a comment, a message or documentation, or follow a variable.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::ffi::OsStr;
 use std::hash::{BuildHasher, RandomState};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
@@ -34,6 +33,8 @@ pub(super) struct NamedPaths {
 enum Naming {
     Itself,
     ItselfOrBelow,
+    /// A path continues with a number that is not this user's ID.
+    OtherUsersPart,
 }
 
 impl NamedPaths {
@@ -64,10 +65,8 @@ impl NamedPaths {
                 _ => return,
             };
             path.extend(b"/".iter().chain(name));
-            if is_pam_tmpdir(OsStr::from_bytes(&path).as_ref()) && !starts_with_other_user(rest) {
-                continue;
-            }
             let namings = is_itself.then_some(Naming::Itself).into_iter().chain([Naming::ItselfOrBelow]);
+            let namings = namings.chain(starts_with_other_user(rest).then_some(Naming::OtherUsersPart));
             let mut hashes = self.hashes.lock();
             if hashes.len() < HASHES_MAX {
                 hashes.extend(namings.map(|naming| self.hasher.hash_one((&path[..], naming))));
@@ -126,12 +125,13 @@ pub(super) fn find(
             for name in foreign_names(directory) {
                 let Ok(file) = directory.open_beneath(name.as_ref()) else { continue };
                 // The files in root's directories are entries themselves.
-                let has_entries = path == top_path
-                    && file.metadata().uid() == 0
-                    && file.metadata().is_dir()
-                    && !is_pam_tmpdir(&path.join(&name));
+                let is_roots = path == top_path && file.metadata().uid() == 0 && file.metadata().is_dir();
                 let (path, visit) = (SavedPath::from(path.join(name)), visit(&file));
-                let naming = if has_entries { Naming::Itself } else { Naming::ItselfOrBelow };
+                let (has_entries, naming) = match is_roots {
+                    true if is_pam_tmpdir(path.as_path()) => (false, Naming::OtherUsersPart),
+                    true => (true, Naming::Itself),
+                    false => (false, Naming::ItselfOrBelow),
+                };
                 let is_named = (has_gap || visit.is_some()) && named.contains(path.as_path(), naming);
                 let is_used = !has_entries && visit.is_some_and(|it| it.is_used);
                 if is_used || earlier.contains(&path) || is_named && is_accessible(&file) {
@@ -178,7 +178,7 @@ const PATTERN_STARTS: &[u8] = b"$*?[{%\\";
 /// The number of names below a temporary directory in the deepest entry, `/tmp/user/UID/NAME`.
 const ENTRY_DEPTH_MAX: usize = 3;
 
-/// The size at which a set is full. A path takes two hashes.
+/// The size at which a set is full. A path takes up to three hashes.
 const HASHES_MAX: usize = 3_000_000;
 
 #[cfg(test)]
@@ -198,8 +198,7 @@ mod tests {
             ("~/tmp/data\0/tmp/data.1\0/tmp/data$i\0/tmpdata", "/tmp/data", [false, false]),
             ("/tmp/log-12:00", "/tmp/log-12:00", [true, true]),
             ("/tmp/log-12:00", "/tmp/log-12", [false, false]),
-            ("/tmp/user/4242/part", "/tmp/user", [false, true]),
-            ("/tmp/user\0/tmp/user/$UID/part", "/tmp/user", [false, false]),
+            ("/tmp/user/data", "/tmp/user", [false, true]),
             ("/tmp/job.XXXXXX", "/tmp/job.XXXXXX", [false, false]),
             ("/tmp/out.$$", "/tmp/out.$$", [false, false]),
         ] {
@@ -208,6 +207,17 @@ mod tests {
             let found = [Naming::Itself, Naming::ItselfOrBelow].map(|it| named.contains(path.as_ref(), it));
             assert_eq!(found, expected, "{string}");
         }
+    }
+
+    #[test]
+    fn only_another_users_id_names_another_part_of_the_private_directories() {
+        let own = rustix::process::geteuid().as_raw();
+        let found = [(own + 1).to_string(), own.to_string(), "$UID".to_owned()].map(|part| {
+            let named = NamedPaths::default();
+            named.search(format!("\0/tmp/user\0/tmp/user/{part}/file\0").as_bytes());
+            named.contains("/tmp/user".as_ref(), Naming::OtherUsersPart)
+        });
+        assert_eq!(found, [true, false, false]);
     }
 
     #[test]
