@@ -39,7 +39,7 @@ pub(crate) mod vector;
 pub use contained::BoundsCheckedCall;
 pub(crate) use futex::{convert_to_time_left, relocate_futex};
 pub(crate) use gather::gather_classified;
-pub use gather::{Deviation, GatherError, GatheredCall, gather, gather_piece};
+pub use gather::{Deviation, GatherError, GatheredCall, gather};
 pub use home::{BadCallRequest, RelocatedCall, relocate};
 pub(crate) use memory::read_string;
 pub use memory::{MemFault, Memory};

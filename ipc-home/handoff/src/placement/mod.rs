@@ -5,7 +5,7 @@
 //! the only source of truth at home.
 //!
 //! ```text
-//!      MoveRequested     Recorded       Prepared      Copied        Stopped      Taken    Accepted: commit
+//!   MigrationRequested  EpochRecorded  Prepared      Copied        Stopped      Taken    Accepted: commit
 //! Settled ─────▶ Recording ───▶ Preparing ───▶ Copying ───▶ Stopping ───▶ Taking ───▶ Accepting ───▶ Starting
 //!    ▲              │ failure      │              │ failure    │             │           │              │  │
 //!    ├◀─────────────┴──────────────┘              ├────────────┴─────────────┴───────────┴──────────────┘  │

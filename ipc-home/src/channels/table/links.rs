@@ -67,7 +67,7 @@ impl Channels {
                     channel.has_undelivered_writes = true;
                 }
                 LinkMessage::Ping(number) => {
-                    self.send_read_acks(key, true);
+                    self.send_read_acks(key);
                     self.links.entry(key).and_modify(|link| link.send(LinkMessage::Pong(number)));
                 }
                 LinkMessage::Pong(number) => {
@@ -83,12 +83,10 @@ impl Channels {
         self.channels.get_mut(&id).filter(|channel| channel.other_end.key == key)
     }
 
-    fn send_read_acks(&mut self, key: KeyHash, is_requested: bool) {
+    fn send_read_acks(&mut self, key: KeyHash) {
         let Some(link) = self.links.get_mut(&key) else { return };
         let channels = self.channels.values_mut().filter(|channel| channel.other_end.key == key);
-        channels
-            .filter_map(|channel| channel.take_read_ack(is_requested))
-            .for_each(|message| link.send(message));
+        channels.filter_map(|channel| channel.take_read_ack(true)).for_each(|message| link.send(message));
     }
 
     /// Sends a ping to the guest warden with this key.
@@ -157,7 +155,7 @@ impl Channels {
     /// Delivers the pending messages of channels whose two ends are both in this family. Returns whether a blocked
     /// system call may have become ready since the last check.
     pub(crate) fn take_readiness_change(&mut self) -> bool {
-        self.send_read_acks(self.own_warden_key, true);
+        self.send_read_acks(self.own_warden_key);
         while let Some(link) = self.links.get_mut(&self.own_warden_key)
             && let Some((messages, tail)) = link.unsent.pop_front()
         {

@@ -117,24 +117,11 @@ impl GatherError {
 /// Returns [`GatherError`] if the call cannot succeed; the program gets its errno. Inaccessible memory is not an error
 /// here, because home's kernel may detect a different error first.
 pub fn gather(nr: u32, args: &[u64; 6], memory: &impl Memory) -> Result<GatheredCall, GatherError> {
-    gather_piece(nr, args, 0, memory)
+    gather_classified(classify(nr, args), nr, args, 0, memory)
 }
 
-/// Builds the request for the piece of a large read or write that starts at byte `from`. `args` are the arguments of
-/// the whole call.
-///
-/// # Errors
-/// Fails in the same cases as [`gather`].
-pub fn gather_piece(
-    nr: u32,
-    args: &[u64; 6],
-    from: u64,
-    memory: &impl Memory,
-) -> Result<GatheredCall, GatherError> {
-    gather_classified(classify(nr, args), nr, args, from, memory)
-}
-
-/// Builds the request for home like [`gather_piece`], for a system call that is already classified.
+/// Like [`gather`], for a system call that is already classified. For a large read or write, builds the request for the
+/// piece that starts at byte `from`; `args` are the arguments of the whole call.
 pub(crate) fn gather_classified(
     class: Route,
     nr: u32,

@@ -102,10 +102,8 @@ impl SharedMemory {
 impl MemoryObject {
     /// Allocates the sentinel, if other processes can truncate the object and its content will be written back.
     pub(super) fn place_sentinel(&mut self) -> io::Result<()> {
-        if self.sentinel.is_some() || !self.is_writable || !(self.blocks_opens || self.has_name()) {
-            return Ok(());
-        }
-        if !can_shrink(&self.file) {
+        let is_needed = self.sentinel.is_none() && self.is_writable && (self.blocks_opens || self.has_name());
+        if !is_needed || !can_shrink(&self.file) {
             return Ok(());
         }
         // A warden that was killed may have left one behind.

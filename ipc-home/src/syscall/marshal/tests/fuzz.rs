@@ -14,6 +14,7 @@ use super::*;
 use crate::protocol::{
     AccessOutcome, CallAttempt, FileClass, FromBody, RemoteAccess, RobustListHead, ToBody,
 };
+use crate::syscall::classify::classify;
 
 /// Fake program memory, filled with the rest of the fuzz input.
 pub(super) struct FuzzMemory {
@@ -132,7 +133,7 @@ fn fuzz_call_arguments_and_replies() {
     target!("gather").valid_inputs(valid).run(|input| {
         let (nr, from, args, content) = parse_input(input);
         let body = fuzz_memory(content);
-        let plan = match gather_piece(nr, &args, from, &body) {
+        let plan = match gather_classified(classify(nr, &args), nr, &args, from, &body) {
             Ok(plan) => plan,
             Err(error) => return Outcome::refused(&(nr, error)),
         };

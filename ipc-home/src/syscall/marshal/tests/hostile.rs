@@ -2,6 +2,7 @@ use machine::remote_addr::RemoteAddr;
 use proptest::prelude::*;
 
 use super::*;
+use crate::syscall::classify::classify;
 use crate::syscall::table::NR_END;
 
 fn request(outputs: Vec<OutputBuf>, fixups: Vec<Fixup>) -> Request {
@@ -145,7 +146,7 @@ proptest! {
                 body.put(range.start, &words(&content[i..])[..400]);
             }
         }
-        if let Ok(plan) = gather_piece(nr, &args, from, &body) {
+        if let Ok(plan) = gather_classified(classify(nr, &args), nr, &args, from, &body) {
             prop_assert!(plan.input.len() <= plan.request.slot_bytes as usize);
             run(plan, &body, |_, slot| {
                 slot.bytes.fill(noise);

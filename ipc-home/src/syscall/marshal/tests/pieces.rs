@@ -1,5 +1,6 @@
 use super::*;
 use crate::protocol::FileClass;
+use crate::syscall::classify::classify;
 
 const LARGE_BYTES: usize = 600_000;
 
@@ -8,7 +9,7 @@ fn run_split_call(nr: i64, args: [u64; 6], body: &Body, file: FileClass, limit: 
     let nr = u32::try_from(nr).unwrap();
     let (mut from, mut moved, mut seen) = (0, 0, Vec::new());
     loop {
-        let plan = gather_piece(nr, &args, from, body).unwrap();
+        let plan = gather_classified(classify(nr, &args), nr, &args, from, body).unwrap();
         let split = plan.split;
         let result = run(plan, body, |real, _| {
             seen.push(real);
@@ -37,10 +38,12 @@ fn a_large_write_is_made_in_pieces_with_positions() {
 fn pieces_carry_their_part_of_the_buffer() {
     let body = Body::new();
     body.put(262_144, b"second piece");
-    let plan = gather_piece(1, &[1, BODY_BASE, LARGE_BYTES as u64, 0, 0, 0], 262_144, &body).unwrap();
+    let args = [1, BODY_BASE, LARGE_BYTES as u64, 0, 0, 0];
+    let plan = gather_classified(classify(1, &args), 1, &args, 262_144, &body).unwrap();
     assert!(plan.input.starts_with(b"second piece"));
     let iov = body.put(BODY_BYTES - 32, &words(&[BODY_BASE, 262_140, BODY_BASE + 262_144, 300_000]));
-    let plan = gather_piece(20, &[1, iov, 2, 0, 0, 0], 262_140, &body).unwrap();
+    let args = [1, iov, 2, 0, 0, 0];
+    let plan = gather_classified(classify(20, &args), 20, &args, 262_140, &body).unwrap();
     assert!(plan.input.starts_with(b"second piece"));
 }
 
