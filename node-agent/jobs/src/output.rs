@@ -10,6 +10,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 
 use crate::if_exists;
@@ -217,9 +218,7 @@ fn segment_numbers(dir: &Path, stream: Stream) -> Vec<u64> {
     let first = stream.file_path(dir, 0);
     let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let files = entries.filter(|path| path.file_stem() == first.file_stem());
-    let mut numbers: Vec<u64> = files.filter_map(|path| path.extension()?.to_str()?.parse().ok()).collect();
-    numbers.sort_unstable();
-    numbers
+    files.filter_map(|path| path.extension()?.to_str()?.parse::<u64>().ok()).sorted_unstable().collect()
 }
 
 /// File extension of the symlink whose target is the offset of an output stream's oldest byte that was not discarded.

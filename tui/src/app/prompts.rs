@@ -1,6 +1,7 @@
 //! Builds the dialogs that say what an action will do.
 
-use protocol::view::{Node, NodeState, Process, ProcessRef};
+use itertools::Itertools;
+use protocol::view::{NodeState, Process, ProcessRef};
 use strum::VariantArray;
 
 use super::App;
@@ -91,18 +92,10 @@ impl App {
         let Some(menu) = self.menu_awaiting(process) else { return };
         menu.intro.push_str(&format!("\nThe nodes could not be checked: {error}"));
         let at = self.data.find(process).map(|process| &process.at);
-        let nodes = self
-            .data
-            .view
-            .nodes
-            .iter()
-            .zip(&self.data.cores.idle)
-            .map(|(node, idle)| (node, idle.unwrap_or(0.0)));
-        let mut nodes: Vec<(&Node, f32)> =
-            nodes.filter(|(node, _)| node.state != NodeState::Lost && Some(&node.name) != at).collect();
-        nodes.sort_by(|left, right| right.1.total_cmp(&left.1));
+        let nodes = self.data.view.nodes.iter().zip(&self.data.cores.idle);
         let options: Vec<MoveOption> = nodes
-            .iter()
+            .filter(|(node, _)| node.state != NodeState::Lost && Some(&node.name) != at)
+            .sorted_by(|(_, left), (_, right)| right.unwrap_or(0.0).total_cmp(&left.unwrap_or(0.0)))
             .map(|(node, _)| MoveOption { node: node.name.clone(), ..MoveOption::default() })
             .collect();
         self.fill_move_menu(process, &options);

@@ -6,6 +6,8 @@ pub(crate) mod spec;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 
+use itertools::Itertools;
+
 use self::filter::Filter;
 use self::spec::{NEVER_SHOWN, Row, RowOptions, TableSpec, Value};
 use crate::data::{Data, Subject};
@@ -182,10 +184,8 @@ impl Table {
     fn apply_sort(&self, data: &Data, rows: &mut Vec<Row>) {
         if let Some(column) = self.settings.sort_column {
             let value = self.spec.columns[column].value;
-            let mut keyed: Vec<_> =
-                rows.iter().map(|row| (value(data, row.index).sort_key(), *row)).collect();
-            keyed.sort_by(|left, right| left.0.compare(&right.0));
-            *rows = keyed.into_iter().map(|(_, row)| row).collect();
+            let keyed = rows.iter().map(|row| (value(data, row.index).sort_key(), *row));
+            *rows = keyed.sorted_by(|left, right| left.0.compare(&right.0)).map(|(_, row)| row).collect();
         }
         if self.settings.is_reversed {
             rows.reverse();
@@ -218,8 +218,7 @@ fn restore_order(rows: &mut Vec<Row>, previous: &[Row]) {
         rank = ranks.get(&row.key).copied().unwrap_or(rank);
         ranked.push((rank, *row));
     }
-    ranked.sort_by_key(|(rank, _)| *rank);
-    *rows = ranked.into_iter().map(|(_, row)| row).collect();
+    *rows = ranked.into_iter().sorted_by_key(|(rank, _)| *rank).map(|(_, row)| row).collect();
 }
 
 /// Moves each row below its parent, keeping the order of siblings. A row whose parent is missing stays at the top level.

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use itertools::Itertools;
 use protocol::view::{MoveInProgress, Process, ProcessState};
 
 use super::runs;
@@ -168,15 +169,14 @@ fn rows(data: &Data, options: RowOptions) -> Vec<Row> {
             parent.and_then(|pid| data.process_index(&process.home, pid)),
         )
     };
-    let mut rows: Vec<Row> = processes.iter().enumerate().map(row).collect();
-    rows.sort_by_cached_key(|row| {
+    let rows = processes.iter().enumerate().map(row).sorted_by_cached_key(|row| {
         let process = &processes[row.index];
         let cpu_percent = process.cpu_percent.filter(|_| options.is_flat).unwrap_or(0.0);
         let step = CPU_PERCENT_STEPS.iter().filter(|&&step| cpu_percent >= step).count();
         (Reverse(step), process.home.len(), process.home.as_str(), process.pid)
     });
     let mut leading = 0;
-    let (mut own, others): (Vec<Row>, Vec<Row>) = rows.into_iter().partition(|row| {
+    let (mut own, others): (Vec<Row>, Vec<Row>) = rows.partition(|row| {
         let has_room = !options.is_flat || leading < LEADING_OWN_MAX;
         let leads = has_room && data.is_viewer(&processes[row.index].user);
         leading += usize::from(leads);
@@ -189,9 +189,8 @@ fn rows(data: &Data, options: RowOptions) -> Vec<Row> {
 fn caller_rows(data: &Data, _: RowOptions) -> Vec<Row> {
     let processes = &data.view.processes;
     let callers = (0..processes.len()).filter(|&index| processes[index].calls_per_s >= 0.5);
-    let mut rows: Vec<Row> = callers.map(|index| Row::new(data.process_keys[index], index, None)).collect();
-    rows.sort_by(|left, right| {
-        processes[right.index].calls_per_s.total_cmp(&processes[left.index].calls_per_s)
-    });
-    rows
+    callers
+        .sorted_by(|&left, &right| processes[right].calls_per_s.total_cmp(&processes[left].calls_per_s))
+        .map(|index| Row::new(data.process_keys[index], index, None))
+        .collect()
 }

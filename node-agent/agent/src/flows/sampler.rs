@@ -215,11 +215,9 @@ pub(super) fn sum_links(links: impl Iterator<Item = LinkRate>) -> Vec<LinkRate> 
         let sum = sums.entry((from, to, kind)).or_default();
         *sum = *sum + rate;
     }
-    let mut sums: Vec<_> =
-        sums.into_iter().map(|((from, to, kind), rate)| LinkRate { from, to, kind, rate }).collect();
-    sums.sort_by(|one, other| other.rate.bytes_per_s.total_cmp(&one.rate.bytes_per_s));
-    sums.truncate(LISTED_LINKS_MAX);
-    sums
+    let sums = sums.into_iter().map(|((from, to, kind), rate)| LinkRate { from, to, kind, rate });
+    let busiest_first = sums.sorted_by(|one, other| other.rate.bytes_per_s.total_cmp(&one.rate.bytes_per_s));
+    busiest_first.take(LISTED_LINKS_MAX).collect()
 }
 
 /// Returns a warden's PID and counters, or `None` if it does not reply. An idle family is not woken to repeat its reply.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use itertools::Itertools;
 use machine::procfs;
 use machine::sockets::{self, FdTarget};
 use protocol::peer::{EndId, OpenEnd};
@@ -103,10 +104,8 @@ fn fd_targets_within(pid: u32, budget: &mut usize) -> impl Iterator<Item = (i32,
 
 /// Takes up to `limit` items from the lists in turn, so that one user's many descriptors do not hide another's.
 fn take_in_turns<T>(lists: impl IntoIterator<Item = Vec<T>>, limit: usize) -> Vec<T> {
-    let mut ranked: Vec<(usize, T)> =
-        lists.into_iter().flat_map(|list| list.into_iter().enumerate()).collect();
-    ranked.sort_by_key(|(rank, _)| *rank);
-    ranked.into_iter().take(limit).map(|(_, item)| item).collect()
+    let ranked = lists.into_iter().flat_map(|list| list.into_iter().enumerate());
+    ranked.sorted_by_key(|(rank, _)| *rank).take(limit).map(|(_, item)| item).collect()
 }
 
 /// Returns the connected sockets by inode, each with the bytes that it has received if the kernel counts them.

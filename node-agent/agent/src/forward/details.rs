@@ -36,10 +36,8 @@ impl ProcessRegistry {
             Err(_) => Vec::new(),
         };
         let request = with_caller(caller, Request::PrivateDetails);
-        let mut fetches = Vec::new();
-        for (home, connection) in homes {
-            fetches.push(fetch_details(connection, home, request.clone()));
-        }
+        let fetch = |(home, connection)| fetch_details(connection, home, request.clone());
+        let fetches: Vec<_> = homes.into_iter().map(fetch).collect();
         tokio::spawn(async move {
             let replies = stream::iter(fetches).buffer_unordered(CONCURRENT_FETCHES_MAX);
             let mut replies = pin!(replies.take_until(sleep(FETCH_TIMEOUT)));

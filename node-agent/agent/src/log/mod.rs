@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use cluster::State;
+use itertools::Itertools;
 use machine::accounts::user_name;
 use machine::clock::unix_ms;
 use machine::reason::{Reason, ReasonCode};
@@ -154,11 +155,9 @@ impl EventLog {
     }
 
     fn newest_first(&self, after: u64, caller: Caller) -> impl Iterator<Item = LoggedEvent> {
-        let mut events: Vec<_> =
-            self.history.events.iter().filter(|(sequence, _)| *sequence > after).collect();
-        events.sort_by_key(|(_, event)| event.at_unix_ms);
-        events
-            .into_iter()
+        let events = self.history.events.iter().filter(|(sequence, _)| *sequence > after);
+        let oldest_first = events.sorted_by_key(|(_, event)| event.at_unix_ms);
+        oldest_first
             .rev()
             .map(move |(sequence, event)| with_reason(event, self.reasons.get(sequence), caller))
     }

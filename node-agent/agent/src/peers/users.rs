@@ -41,17 +41,13 @@ impl NameComparison {
         names: &BTreeMap<u32, String>,
         limit: Duration,
     ) -> Vec<UserMismatch> {
-        let request = PeerRequest::UserNames { uids: names.keys().copied().collect() };
-        let mut comparisons = Vec::new();
-        for (node, connection) in self.0 {
-            let request = &request;
-            comparisons.push(async move {
-                match timeout(limit, peers::send_request(&connection, request)).await {
-                    Ok(Ok(PeerResponse::UserNames(theirs))) => compare(names, &node, theirs),
-                    _ => Vec::new(),
-                }
-            });
-        }
+        let request = &PeerRequest::UserNames { uids: names.keys().copied().collect() };
+        let comparisons = self.0.into_iter().map(|(node, connection)| async move {
+            match timeout(limit, peers::send_request(&connection, request)).await {
+                Ok(Ok(PeerResponse::UserNames(theirs))) => compare(names, &node, theirs),
+                _ => Vec::new(),
+            }
+        });
         join_all(comparisons).await.concat()
     }
 }

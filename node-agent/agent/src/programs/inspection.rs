@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
+use itertools::Itertools;
 use machine::procfs::{self, Process, ProcessMemory};
 use machine::reason::{Reason, ReasonCode};
 use migration::leave::obstacles;
@@ -87,10 +88,8 @@ impl ProcessInspector {
         self.pids_with_stale_memory_sharing = unknown.map(|process| process.pid).collect();
         self.parents = at_home.values().map(|process| (process.pid, process.parent)).collect();
 
-        let mut due: HashMap<u32, Vec<&Process>> = HashMap::new();
-        for process in at_home.values().filter(|process| self.needs_inspection(process)) {
-            due.entry(process.uids[0]).or_default().push(process);
-        }
+        let due = at_home.values().copied().filter(|process| self.needs_inspection(process));
+        let due = due.into_group_map_by(|process| process.uids[0]);
         self.pending_by_uid
             .retain(|uid, background| due.contains_key(uid) || !background.may_start(CPU_BUDGET_DIVISOR));
         for (uid, mut batch) in due {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use itertools::Itertools;
 use ports::control::{PortRow, QueueLevel};
 use ports::names::NODE_INFO_DIR;
 use protocol::rates::{LinkKind, LinkRate, Rate};
@@ -13,10 +14,7 @@ use super::rates::RateIndex;
 
 /// Returns the ports that `homing port ls` lists, by home and name.
 pub(super) fn ports(replies: &Replies, conversations: &[Conversation]) -> Vec<PortStatus> {
-    let mut by_port: HashMap<&str, Vec<&Conversation>> = HashMap::new();
-    for conversation in conversations {
-        by_port.entry(conversation.by.as_str()).or_default().push(conversation);
-    }
+    let by_port = conversations.iter().map(|one| (one.by.as_str(), one)).into_group_map();
     let locations: HashMap<_, _> =
         replies.processes.iter().map(|process| ((process.home.as_str(), process.pid), &process.at)).collect();
     let locate = |end: ConversationEnd| {
@@ -43,10 +41,8 @@ pub(super) fn ports(replies: &Replies, conversations: &[Conversation]) -> Vec<Po
             messages_per_s: usage.map(|usage| counted_messages.max(usage.messages_per_s as f32)),
         }
     };
-    let mut rows: Vec<_> =
-        replies.ports.iter().filter(|row| !row.port.name.path().starts_with(NODE_INFO_DIR)).collect();
-    rows.sort_by(|one, other| (&one.home, &one.port.name).cmp(&(&other.home, &other.port.name)));
-    rows.into_iter().map(status).collect()
+    let rows = replies.ports.iter().filter(|row| !row.port.name.path().starts_with(NODE_INFO_DIR));
+    rows.sorted_by_key(|&row| (&row.home, &row.port.name)).map(status).collect()
 }
 
 /// Returns the traffic of each ordered pair of nodes that has any.

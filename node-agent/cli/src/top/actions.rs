@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use itertools::Itertools;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::Client;
 use protocol::api::job_client::JobClient;
@@ -145,8 +146,7 @@ fn rank_nodes(report: &WhyReport) -> Result<Vec<MoveOption>, Failure> {
         obstacle.or(node.reasons.first()).map(|reason| reason.text.clone())
     };
     let saves_s = |node: &NodeEligibility| node.gain.map_or(0.0, |gain| gain.saves_s);
-    let mut nodes: Vec<&NodeEligibility> = report.nodes.iter().collect();
-    nodes.sort_by(|one, other| {
+    let nodes = report.nodes.iter().sorted_by(|one, other| {
         saves_s(other).total_cmp(&saves_s(one)).then_with(|| one.node.cmp(&other.node))
     });
     let option = |node: &NodeEligibility| {
@@ -158,9 +158,7 @@ fn rank_nodes(report: &WhyReport) -> Result<Vec<MoveOption>, Failure> {
         };
         MoveOption { node: node.node.clone(), refusal: refusal(node), note }
     };
-    let mut options: Vec<MoveOption> = nodes.into_iter().map(option).collect();
-    options.sort_by_key(|option| option.refusal.is_some());
-    Ok(options)
+    Ok(nodes.map(option).sorted_by_key(|option| option.refusal.is_some()).collect())
 }
 
 /// Maximum number of requests in progress. Each takes one of the user's connections to the agent.

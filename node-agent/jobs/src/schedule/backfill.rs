@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use cluster::queue::{Job, TaskId};
+use itertools::Itertools;
 use transport::NodeId;
 
 use super::{ActiveTask, Snapshot, capacities_without};
@@ -158,10 +159,8 @@ fn reserve<'a>(
     (job, suspended_at): (&'a Job, Option<NodeId>),
     forecast: Forecast,
 ) -> Option<Reservation<'a>> {
-    let mut ends: Vec<End> =
-        active.iter().filter_map(|task| expected_end(snapshot, task, job, forecast)).collect();
-    ends.sort_unstable();
-    ends.dedup();
+    let ends = active.iter().filter_map(|task| expected_end(snapshot, task, job, forecast));
+    let ends: Vec<End> = ends.sorted_unstable().dedup().collect();
     // The two forecasts differ only in the tasks without a time limit.
     if forecast == Forecast::UnlimitedEndFirst && !matches!(ends.first(), Some(End::AnyMoment { .. })) {
         return None;
