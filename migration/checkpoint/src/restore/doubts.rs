@@ -58,18 +58,10 @@ pub(super) enum Obstacle {
 impl From<Obstacle> for io::Error {
     fn from(obstacle: Obstacle) -> io::Error {
         let advice = match obstacle {
-            Obstacle::Foreign
-            | Obstacle::Emptied
-            | Obstacle::Unsearched
-            | Obstacle::Partial
-            | Obstacle::OtherPositions
-            | Obstacle::Outdated
-            | Obstacle::Deleted
-            | Obstacle::Changed
-            | Obstacle::Recreated => "",
             Obstacle::NoDirectory => "; create that again, as a login may do",
             Obstacle::Replaced(_) => "; move that away and put the right one back",
             Obstacle::Gone(_) => "; put it back, or an empty file if the program does not need it",
+            _ => "",
         };
         io::Error::other(format!("{obstacle}{advice}"))
     }

@@ -154,10 +154,7 @@ impl<'a> Restorer<'a> {
         let tree = &checkpoint.description;
         check_machine(tree)?;
         confine::set_soft_limit((Resource::Nofile, u64::MAX)).map_err(io::Error::from)?;
-        let mut lacking = temporary::restore(tree, deleted, checkpoint.recreated_list.as_ref())?;
-        if checkpoint.may_lack_changes {
-            lacking.extend(temporary::find_outdated(tree));
-        }
+        let mut lacking = temporary::restore(checkpoint, deleted)?;
         let files = Files::check(tree, grown);
         let shifted = files.iter().flat_map(|files| open_files::shifted_directories(tree, files));
         lacking.extend(shifted.map(|path| (path.clone(), Obstacle::OtherPositions)));

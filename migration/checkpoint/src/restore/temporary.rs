@@ -122,39 +122,19 @@ pub enum DeletedFiles {
 pub(super) type Lacking = Vec<(SavedPath, Obstacle)>;
 
 /// Creates what it can, and returns the rest.
-pub(super) fn restore(
-    tree: &Description,
-    deleted: DeletedFiles,
-    recreated_list: Option<&fs::File>,
-) -> Result<Lacking, RestoreError> {
+pub(super) fn restore(checkpoint: &CheckpointFile, deleted: DeletedFiles) -> Result<Lacking, RestoreError> {
+    let tree = &checkpoint.description;
     if tree.origin.is_this_boot() && tree.temporary.is_empty() && tree.foreign_temporary.is_empty() {
         return Ok(Vec::new());
     }
     with_journal(|journal| {
-        journal.recreated_list = recreated_list.map(fs::File::try_clone).transpose()?;
-        journal.restore_tree(tree, deleted)
+        journal.recreated_list = checkpoint.recreated_list.as_ref().map(fs::File::try_clone).transpose()?;
+        let mut lacking = journal.restore_tree(tree, deleted)?;
+        if checkpoint.may_lack_changes {
+            lacking.extend(journal.find_outdated(tree));
+        }
+        Ok(lacking)
     })?
-}
-
-/// Returns the entries whose present state comes from the checkpoint, and has not survived the reboot on a disk.
-pub(super) fn find_outdated(tree: &Description) -> Lacking {
-    // A clock that the reboot has set back can make a new file look old.
-    let created = restored_paths();
-    let has_survived = |entry: &TemporaryEntry| {
-        entry.is_born_after(&tree.origin) == Some(false) && !created.contains(&entry.path)
-    };
-    let saved = tree.temporary.iter().filter(|entry| !entry.items.is_empty() && !tree.origin.is_this_boot());
-    let obstacle = |entry: &TemporaryEntry| {
-        let is_missing = entry.may_be_used() && entry.path.as_path().symlink_metadata().is_err();
-        (entry.path.clone(), if is_missing { Obstacle::Deleted } else { Obstacle::Outdated })
-    };
-    saved.filter(|entry| !has_survived(entry)).map(obstacle).collect()
-}
-
-/// Returns the paths that this user's restores have created in this boot.
-fn restored_paths() -> BTreeSet<SavedPath> {
-    let journal = PathFd::open_trusted("/".as_ref()).ok().and_then(|root| read_journal(&root));
-    journal.unwrap_or_default().created.into_keys().collect()
 }
 
 /// Creates the entries of a job from an earlier boot as far as it can. Returns those that have existed in this boot, and the
@@ -287,6 +267,21 @@ impl Journal {
         let partial = tree.temporary.iter().filter(|entry| entry.lacks_listed_files && is_new(entry));
         lacking.extend(partial.map(|entry| (entry.path.clone(), Obstacle::Partial)));
         Ok(lacking)
+    }
+
+    /// Returns the entries whose present state comes from the checkpoint, and has not survived the reboot on a disk.
+    fn find_outdated(&self, tree: &Description) -> Lacking {
+        // A clock that the reboot has set back can make a new file look old.
+        let has_survived = |entry: &TemporaryEntry| {
+            entry.is_born_after(&tree.origin) == Some(false) && !self.created.contains_key(&entry.path)
+        };
+        let saved =
+            tree.temporary.iter().filter(|entry| !entry.items.is_empty() && !tree.origin.is_this_boot());
+        let obstacle = |entry: &TemporaryEntry| {
+            let is_missing = entry.may_be_used() && entry.path.as_path().symlink_metadata().is_err();
+            (entry.path.clone(), if is_missing { Obstacle::Deleted } else { Obstacle::Outdated })
+        };
+        saved.filter(|entry| !has_survived(entry)).map(obstacle).collect()
     }
 
     /// Notes the entries of other users that the tree has used, and returns those that a reboot has taken away.

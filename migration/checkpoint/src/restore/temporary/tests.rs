@@ -66,11 +66,17 @@ fn saved_at(unix_ms: u64) -> Origin {
 fn an_entry_is_outdated_unless_it_has_survived_the_reboot() {
     let root = tempfile::tempdir().unwrap();
     let mut tree = suspended(root.path(), false, 1);
-    assert_eq!(find_outdated(&tree), [(root.path().join("work").into(), Obstacle::Deleted)]);
+    assert_eq!(
+        Journal::default().find_outdated(&tree),
+        [(root.path().join("work").into(), Obstacle::Deleted)]
+    );
     fs::create_dir(root.path().join("work")).unwrap();
-    assert_eq!(find_outdated(&tree), [(root.path().join("work").into(), Obstacle::Outdated)]);
+    assert_eq!(
+        Journal::default().find_outdated(&tree),
+        [(root.path().join("work").into(), Obstacle::Outdated)]
+    );
     tree.origin.unix_ms = machine::clock::unix_ms() + 1000;
-    assert_eq!(find_outdated(&tree), []);
+    assert_eq!(Journal::default().find_outdated(&tree), []);
 }
 
 #[test]
