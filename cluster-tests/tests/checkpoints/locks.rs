@@ -230,12 +230,11 @@ pub(super) fn in_a_recreated_directory() {
 pub(super) fn beside_a_stalled_mount() {
     let mut lab = cluster(1, NO_BALANCING);
     let shell = Shell::on_disk(&lab, "stalled");
-    let mount = "mknod fuse c 10 229; exec 3<>fuse; rm fuse; mkdir -p $1; \
-        mount -ict fuse -o fd=3,rootmode=40000,group_id=0,$2 stalled $1; \
-        setsid -f sleep infinity >&- 2>&-";
-    shell.write("mount", &format!("cd /dev; {mount}"));
+    shell.write("mount", STALLED_MOUNT);
     let script = |name| {
-        format!("mkdir -p /tmp/{name}/saved; echo old >/tmp/{name}/state; PAUSE; cat /tmp/{name}/state")
+        format!(
+            "mkdir -p /tmp/{name}/saved; cd /tmp/{name}; echo old | tee state >saved/part; cd - >/dev/null; PAUSE; cat /tmp/{name}/state /tmp/{name}/saved/part 2>&- || :"
+        )
     };
     let early = suspend(User::Worker, &shell, "early", &script("early"));
     run_as(User::Root, &shell, &format!("bash -e mount /tmp/remote user_id={}", User::Worker.id()));
@@ -244,6 +243,7 @@ pub(super) fn beside_a_stalled_mount() {
     for path in ["/tmp/late/saved", "/tmp/early/saved", &journal] {
         run_as(User::Root, &shell, &format!("bash -e mount {path} user_id=0,allow_other"));
     }
+    assert_fails(&shell, &format!("homing resume {late}"), 6, "/tmp/late/saved (a mount, perhaps");
     run_as(User::Worker, &shell, &format!("homing resume {late}; homing suspend {late}"));
     shell.run("sh -c 'echo new | tee /tmp/early/state /tmp/late/state'");
     shut_down(&lab);
@@ -251,7 +251,8 @@ pub(super) fn beside_a_stalled_mount() {
     reboot(&mut lab);
     let shell = Shell::on_disk(&lab, "stalled");
     shell.stop();
-    for (id, named) in [(early, "/tmp/early/*"), (late, "/tmp/remote")] {
+    // Only the job that has continued beside the mount has given up its hidden file.
+    for (id, named, output) in [(early, "/tmp/early/*", "new\nold"), (late, "/tmp/remote", "new")] {
         // Several obstacles are listed in a file.
         let script = format!(
             "homing resume {id} 2>reason || cat reason $(grep -o '/tmp/.homing-restored-lacks-[[:alnum:]]*' reason)"
@@ -259,8 +260,37 @@ pub(super) fn beside_a_stalled_mount() {
         shell.write("reasons", &script);
         let reasons = shell.run("sh reasons");
         assert!(reasons.contains(&format!("{named} (it could not be searched")), "{reasons}");
-        assert_eq!(finish(User::Worker, &shell, &id), "new");
+        assert_eq!(finish(User::Worker, &shell, &id), output);
     }
+}
+
+/// A mount hides a job's file at boot, and is then removed. Another hides a working directory.
+pub(super) fn behind_a_mount() {
+    let mut lab = cluster(1, NO_BALANCING);
+    let shell = Shell::on_disk(&lab, "hidden");
+    let id = suspend(
+        User::Worker,
+        &shell,
+        "job",
+        "mkdir -p /tmp/w/sub; echo 1 >/tmp/w/sub/s; PAUSE; cat /tmp/w/sub/s",
+    );
+    let script = "mkdir /tmp/cwd; cd /tmp/cwd; echo 2 >s; (cd $OLDPWD; PAUSE); cat s";
+    let inside = suspend(User::Worker, &shell, "inside", script);
+    shut_down(&lab);
+    reboot_with(&mut lab, |lab| {
+        for path in ["/tmp/w/sub", "/tmp/cwd"] {
+            lab.node(1).run(&["bash", "-ec", STALLED_MOUNT, "", path, "user_id=0,allow_other"]).unwrap();
+        }
+        lab.node(1).run(&["chown", &User::Worker.id().to_string(), "/tmp/w"]).unwrap();
+    });
+    let shell = Shell::on_disk(&lab, "hidden");
+    shell.stop();
+    assert_fails(&shell, &format!("homing resume {id}"), 6, "/tmp/w/sub (a mount, perhaps");
+    for _ in 0..2 {
+        assert_fails(&shell, &format!("homing resume {inside}"), 6, "unmount that");
+    }
+    run_as(User::Root, &shell, "umount -icl /tmp/w/sub /tmp/cwd; rmdir /tmp/w/sub /tmp/cwd");
+    assert_eq!([id, inside].map(|id| finish(User::Worker, &shell, &id)), ["1", "2"]);
 }
 
 /// A name that one user has released, and another has taken, goes to the latter after a power cut.
@@ -350,3 +380,7 @@ fn finish(user: User, shell: &Shell<'_>, id: &str) -> String {
 fn is_final(lab: &Lab, id: &str) -> bool {
     !lab.node(1).run(&["find", &record_file(id, "checkpoint"), "-perm", "-100"]).unwrap().text().is_empty()
 }
+
+/// Mounts FUSE at `$1`, with the options `$2` and a server that never answers.
+const STALLED_MOUNT: &str = "cd /dev; mknod fuse c 10 229; exec 3<>fuse; rm fuse; mkdir -p $1; \
+    mount -ict fuse -o fd=3,rootmode=40000,group_id=0,$2 stalled $1; setsid -f sleep infinity >&- 2>&-";

@@ -19,6 +19,7 @@ use serde::de::DeserializeOwned;
 
 use crate::content::{self, BLOCK_BYTES, Progress};
 use crate::description::{Boot, Description, InvalidDescription, SavedPath};
+use crate::mounts::HiddenFiles;
 
 mod expansion;
 #[cfg(test)]
@@ -61,6 +62,7 @@ pub struct CheckpointFile {
     /// Root's list of the deleted temporary files that have come back for any job of the user. The user's journal has them too, but
     /// a cleaner or a reboot deletes that.
     pub recreated_list: Option<File>,
+    pub(crate) hidden: HiddenFiles,
 }
 
 impl CheckpointFile {
@@ -81,6 +83,7 @@ impl CheckpointFile {
             description,
             may_lack_changes: false,
             recreated_list: None,
+            hidden: HiddenFiles::default(),
         })
     }
 

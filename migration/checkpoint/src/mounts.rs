@@ -12,7 +12,8 @@ use rustix::fs::{AtFlags, CWD, Statx, StatxAttributes, StatxFlags, statx};
 use rustix::process::geteuid;
 
 use crate::TEMPORARY_DIRECTORIES;
-use crate::description::{Description, ForeignEntry, Omission, SavedPath, TemporaryEntry};
+use crate::description::{Description, ForeignEntry, SavedPath, TemporaryEntry, TemporaryItem};
+use crate::file::CheckpointFile;
 
 /// The mounts below some directories that this user can reach, without those below a remote one.
 #[derive(Debug, Default)]
@@ -44,39 +45,43 @@ impl Mounts {
     }
 }
 
-impl Description {
-    /// Drops the temporary files that a remote mount now hides, and lets a restore after a reboot ask about them instead. Returns
-    /// whether there were any. This must precede any look at the files.
-    pub fn drop_hidden_files(&mut self) -> bool {
-        let mut has_dropped = false;
-        for mount in Mounts::below(&TEMPORARY_DIRECTORIES.map(Path::new)).remote {
-            let is_hidden = |path: &SavedPath| path.as_path().starts_with(&mount);
-            let count =
-                |entries: &[TemporaryEntry]| entries.iter().map(|entry| entry.items.len() + 1).sum::<usize>();
-            let count_before = count(&self.temporary);
-            self.temporary.retain(|entry| !is_hidden(&entry.path));
-            for TemporaryEntry { path, items, .. } in &mut self.temporary {
-                let is_hidden_item =
-                    |name: &SavedPath| is_hidden(&path.as_path().with_file_name(name.as_path()).into());
-                items.retain(|item| {
-                    !is_hidden_item(&item.path) && !item.original.as_ref().is_some_and(is_hidden_item)
-                });
-                items.iter_mut().for_each(|item| _ = item.twin.take_if(|twin| is_hidden(twin)));
-            }
-            if count(&self.temporary) < count_before {
-                self.temporary.push(unsearched_entry(&mount));
-                has_dropped = true;
-            }
-            let foreign = self.foreign_temporary.iter_mut().filter(|(path, _)| is_hidden(path));
-            foreign.for_each(|(_, entry)| *entry = ForeignEntry::RemoteMount);
-        }
-        has_dropped
-    }
+/// The temporary files of a checkpoint that remote mounts now hide.
+#[derive(Debug, Default)]
+pub(crate) struct HiddenFiles {
+    pub(crate) mounts: Vec<SavedPath>,
+    /// The entries, each with only its hidden items.
+    pub(crate) parts: Vec<TemporaryEntry>,
 }
 
-/// Returns the entry that stands for a mount which is newer than a checkpoint. It is beside the mount, since a restore looks at it.
-pub(crate) fn unsearched_entry(mount: &Path) -> TemporaryEntry {
-    TemporaryEntry { omission: Omission::Later, ..TemporaryEntry::guessed(mount.with_file_name("*")) }
+impl CheckpointFile {
+    /// Takes the temporary files that a remote mount now hides out of the description. This must precede any look at the files.
+    pub fn set_hidden_files_aside(&mut self) {
+        let Description { temporary, foreign_temporary, .. } = &mut self.description;
+        let HiddenFiles { mounts, parts } = &mut self.hidden;
+        for mount in Mounts::below(&TEMPORARY_DIRECTORIES.map(Path::new)).remote {
+            let (is_hidden, count) = (|path: &SavedPath| path.as_path().starts_with(&mount), parts.len());
+            parts.extend(temporary.extract_if(.., |entry| is_hidden(&entry.path)));
+            for entry in &mut *temporary {
+                let is_below =
+                    |name: &SavedPath| is_hidden(&entry.path.as_path().with_file_name(name.as_path()).into());
+                let is_lost = |item: &mut TemporaryItem| {
+                    is_below(&item.path) || item.original.as_ref().is_some_and(is_below)
+                };
+                let items: Vec<_> = entry.items.extract_if(.., is_lost).collect();
+                entry.items.iter_mut().for_each(|item| _ = item.twin.take_if(|twin| is_hidden(twin)));
+                parts.extend((!items.is_empty()).then(|| TemporaryEntry {
+                    path: entry.path.clone(),
+                    items,
+                    ..*entry
+                }));
+            }
+            let foreign = foreign_temporary
+                .extract_if(.., |path, it| *it != ForeignEntry::RemoteMount && is_hidden(path));
+            if foreign.count() > 0 || parts.len() > count {
+                mounts.push(mount.into());
+            }
+        }
+    }
 }
 
 /// Returns the attributes of a file in a directory, unless a remote file system is mounted on it.

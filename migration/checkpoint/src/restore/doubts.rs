@@ -31,6 +31,8 @@ pub(super) enum Obstacle {
     Emptied,
     #[error("it could not be searched for files that the program may need")]
     Unsearched,
+    #[error("a mount, perhaps another user's, now hides its files")]
+    Hidden,
     #[error("its directory is gone")]
     NoDirectory,
     #[error("it was {0}, and is now another checkpoint's version")]
@@ -61,6 +63,7 @@ impl From<Obstacle> for io::Error {
             Obstacle::NoDirectory => "; create that again, as a login may do",
             Obstacle::Replaced(_) => "; move that away and put the right one back",
             Obstacle::Gone(_) => "; put it back, or an empty file if the program does not need it",
+            Obstacle::Hidden => "; unmount that",
             _ => "",
         };
         io::Error::other(format!("{obstacle}{advice}"))
@@ -82,9 +85,13 @@ pub(super) fn check(
     };
     let (mut is_agreed, mut receipt) = (true, Vec::new());
     // Consent to one obstacle covers neither another user's file in that place, nor a later deletion.
-    for (class, only) in
-        (0..).zip([None, Some(Obstacle::Foreign), Some(Obstacle::Deleted), Some(Obstacle::Recreated)])
-    {
+    for (class, only) in (0..).zip([
+        None,
+        Some(Obstacle::Foreign),
+        Some(Obstacle::Deleted),
+        Some(Obstacle::Recreated),
+        Some(Obstacle::Hidden),
+    ]) {
         let word = |name: &[u8]| format!("{:08x}", XxHash3_64::oneshot_with_seed(boot ^ class, name) >> 32);
         let is_reported = |word: &String| earlier.contains(&word.as_str());
         let (any, mut words) = (word(b""), Vec::new());

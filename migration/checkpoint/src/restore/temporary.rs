@@ -159,7 +159,8 @@ pub(crate) fn undo_reboot(tree: &Description) -> io::Result<(BTreeSet<SavedPath>
 /// Fails if an entry or the list cannot be written.
 pub fn create_temporary_files(checkpoint: &CheckpointFile, existed: Option<&fs::File>) -> io::Result<()> {
     let tree = &checkpoint.description;
-    if tree.origin.is_this_boot() {
+    // An entry that is created in part would count as restored.
+    if tree.origin.is_this_boot() || !checkpoint.hidden.mounts.is_empty() {
         return Ok(());
     }
     let (paths, restored) = undo_reboot(tree)?;

@@ -113,15 +113,16 @@ pub fn write_update(
     user: &Credentials,
     search_deadline: Instant,
 ) -> io::Result<Writers> {
-    let mut tree = read_as_user(checkpoint, output, existed, user)?.description;
-    let has_dropped = tree.drop_hidden_files();
+    let CheckpointFile { description: tree, hidden, .. } = read_as_user(checkpoint, output, existed, user)?;
     output.set_len(0)?;
     let mut entries = update::read_again(&tree)?;
     entries.extend(later::list(&tree, &entries, &TEMPORARY_DIRECTORIES.map(Path::new), search_deadline));
-    if has_dropped || !update::are_same(&entries, &tree.temporary) {
+    let writers = Writers::of(&entries);
+    update::keep_hidden(&mut entries, hidden.parts);
+    if !update::are_same(&entries, &tree.temporary) {
         file::finish(output, 0, &file::encode(&entries).ok_or(io::ErrorKind::FileTooLarge)?)?;
     }
-    Ok(Writers::of(&entries))
+    Ok(writers)
 }
 
 /// Becomes `user`, creates the temporary files of their suspended job that a reboot has deleted, and keeps cleaners from deleting
@@ -135,8 +136,7 @@ pub fn keep_temporary_files(
     existed: Option<&File>,
     user: &Credentials,
 ) -> io::Result<()> {
-    let mut checkpoint = read_as_user(checkpoint, update, existed, user)?;
-    checkpoint.description.drop_hidden_files();
+    let checkpoint = read_as_user(checkpoint, update, existed, user)?;
     let tree = &checkpoint.description;
     if may_be_cleaned(&tree.origin) {
         keep_from_cleaners(tree);
@@ -158,6 +158,7 @@ fn read_as_user(
         checkpoint.apply_update(update).map_err(io::Error::other)?;
     }
     existed.into_iter().for_each(|list| checkpoint.read_existed_list(list));
+    checkpoint.set_hidden_files_aside();
     Ok(checkpoint)
 }
 

@@ -42,7 +42,7 @@ pub(crate) fn restore_program(common: &CommonArgs, args: &RestoreArgs) -> Result
     claim(&file).map_err(|why| Failure::new(ExitCode::NotStarted, &what, why))?;
     let mut checkpoint =
         CheckpointFile::open(file).map_err(|error| RestoreError::from(error).to_failure(&what))?;
-    checkpoint.description.drop_hidden_files();
+    checkpoint.set_hidden_files_aside();
     let tree = &checkpoint.description;
     let origin = ProgramOrigin { pid: tree.processes[0].pid(), started_unix_ms: tree.origin.started_unix_ms };
     let mut others = running_restores(common).map_err(not_started)?.into_iter();

@@ -231,7 +231,7 @@ impl SavedFiles {
         let mut checkpoint = CheckpointFile::open(self.checkpoint)?;
         self.update.iter().try_for_each(|update| checkpoint.apply_update(update))?;
         self.existed.iter().for_each(|list| checkpoint.read_existed_list(list));
-        checkpoint.description.drop_hidden_files();
+        checkpoint.set_hidden_files_aside();
         checkpoint.recreated_list = self.recreated;
         checkpoint.may_lack_changes = self.is_outdated;
         // The restore reports what fails here. If it is refused, the list must have the entries that it would have created.
