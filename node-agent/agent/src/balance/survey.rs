@@ -162,7 +162,8 @@ impl Survey<'_> {
         let mut spare_nodes = if cause.is_load_balancing() { Vec::new() } else { state.cluster.all(now) };
         spare_nodes.retain(|spare| spare.node.0 != request.source.node);
         request.targets.truncate(tunables.target_queries_max);
-        replace_unusable_targets(&mut request.targets, &spare_nodes, &history, is_allowed);
+        let refused_at = |node| history.refused_at(node, now, tunables);
+        replace_unusable_targets(&mut request.targets, &spare_nodes, refused_at, is_allowed);
     }
 
     pub(super) fn resident(&self, usage: &FamilyUsage) -> Resident {

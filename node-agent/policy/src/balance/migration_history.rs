@@ -96,10 +96,11 @@ impl MigrationHistory {
             && (cause != Cause::Benefit || !is_bouncing)
     }
 
-    /// Returns when `node` has last refused the process.
+    /// Returns when `node` has last refused the process, if that is within [`Tunables::failure_backoff`].
     #[must_use]
-    pub fn refused_at(&self, node: NodeNumber) -> Option<Duration> {
-        self.refused_by.iter().find(|(refuser, _)| *refuser == node).map(|(_, at)| *at)
+    pub fn refused_at(&self, node: NodeNumber, now: Duration, tunables: &Tunables) -> Option<Duration> {
+        let (_, at) = self.refused_by.iter().find(|(refuser, _)| *refuser == node)?;
+        (now.saturating_sub(*at) < tunables.failure_backoff).then_some(*at)
     }
 
     /// Returns whether the process has left `node` within [`Tunables::no_return_period`].
@@ -172,6 +173,8 @@ mod tests {
         assert!(may_go(3, Cause::Benefit, 11) && !may_go(2, Cause::Drain, 11));
         assert!(may_go(2, Cause::Drain, 40) && !may_go(2, Cause::Benefit, 40));
         assert!(may_go(2, Cause::Benefit, 310));
+        let refused_at = |at| history.refused_at(NodeNumber(2), second(at), &tunables);
+        assert_eq!([309, 310].map(refused_at), [Some(second(10)), None]);
     }
 
     #[test]

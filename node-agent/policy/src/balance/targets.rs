@@ -52,11 +52,11 @@ pub fn may_be_same_version(wardens_are_current: Option<bool>, node_is_current: O
 /// Removes the targets that are not allowed, and replaces each with one of the least loaded `spare_nodes` that is. A
 /// guest proposes only a few targets, and does not know which of them the family can use.
 ///
-/// Nodes that have refused the family come last. Otherwise their refusals could expire before a willing node is asked.
+/// Nodes that have recently refused the family come last. Otherwise their refusals could expire before a willing node is asked.
 pub fn replace_unusable_targets(
     targets: &mut Vec<(LoadEntry, Estimate)>,
     spare_nodes: &[NodeLoad],
-    history: &MigrationHistory,
+    refused_at: impl Fn(NodeNumber) -> Option<Duration>,
     is_allowed: impl Fn(NodeNumber) -> bool,
 ) {
     let count = targets.len();
@@ -65,7 +65,7 @@ pub fn replace_unusable_targets(
     let usable = spare_nodes.iter().filter(|spare| !is_listed(spare.node) && is_allowed(spare.node));
     let replacements = eviction_targets(usable, None, usize::MAX);
     targets.extend(replacements);
-    targets.sort_by_key(|(target, _)| history.refused_at(NodeNumber(target.node)));
+    targets.sort_by_key(|(target, _)| refused_at(NodeNumber(target.node)));
     targets.truncate(count);
 }
 
@@ -101,9 +101,7 @@ mod tests {
         let node = |number| NodeLoad::new(NodeNumber(number), 1.0, 1.0, 1000.0).unwrap();
         let nodes: Vec<NodeLoad> = (1..=40).map(node).collect();
         let mut targets = eviction_targets(nodes.iter(), Some(NodeNumber(1)), 16);
-        replace_unusable_targets(&mut targets, &nodes, &MigrationHistory::default(), |node| {
-            [3, 40].contains(&node.0)
-        });
+        replace_unusable_targets(&mut targets, &nodes, |_| None, |node| [3, 40].contains(&node.0));
         assert_eq!(targets.iter().map(|(target, _)| target.node).collect::<Vec<_>>(), [3, 40]);
     }
 
@@ -116,7 +114,12 @@ mod tests {
             let now = Duration::from_secs(5 * attempt);
             let mut targets = eviction_targets(nodes.iter(), None, tunables.target_queries_max);
             let is_allowed = |node| history.may_go_to(node, Cause::Drain, now, &tunables);
-            replace_unusable_targets(&mut targets, &nodes, &history, is_allowed);
+            replace_unusable_targets(
+                &mut targets,
+                &nodes,
+                |node| history.refused_at(node, now, &tunables),
+                is_allowed,
+            );
             history.record_refusal(NodeNumber(targets[0].0.node), now);
             targets[0].0.node
         });
