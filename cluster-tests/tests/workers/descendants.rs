@@ -104,6 +104,9 @@ fn ps_shows_tree_job_and_migration_blocker(lab: &Lab) {
     assert!(blocker.contains("shared with a file"), "{blocker}");
     assert!(lineage(lab, leaf).unwrap()["hold"].is_null());
     assert_eq!(lineage(lab, held).unwrap()["hold_code"], "shared_file");
+    let why: serde_json::Value =
+        serde_json::from_str(&homing_output(lab, &["why", &held.to_string(), "--json"])).unwrap();
+    assert_eq!(why["stay_code"].is_null(), why["stays_home"].is_null(), "{why}");
 
     let table = homing_output(lab, &["ps"]);
     let has_cell = |row: &str, cell: &str| row.split_whitespace().any(|word| word == cell);

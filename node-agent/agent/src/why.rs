@@ -168,6 +168,7 @@ pub(crate) async fn explain(supervisor: &WardenSupervisor, query: PlacementQuery
                 };
                 RefusalReason::new(reason, fix)
             }));
+            report.stay_code.take_if(|_| report.stays_home.is_none());
             return Response::Why(Box::new(report));
         }
     };
