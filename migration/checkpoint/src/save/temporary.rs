@@ -88,7 +88,6 @@ impl<'a> Candidates<'a> {
             .collect_vec();
         tree.temporary.extend(unrecorded);
         tree.foreign_temporary = foreign::find(self.root, recorded, &self.named, &earlier.guesses);
-        tree.foreign_temporary.extend(foreign::find_drop_boxes(self.root));
         tree.foreign_temporary
             .extend(mounts.remote.into_iter().map(|path| (path.into(), ForeignEntry::RemoteMount)));
     }

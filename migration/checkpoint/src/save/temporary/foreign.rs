@@ -115,14 +115,12 @@ pub(super) fn find(
     let visit = |file: &PathFd| FileId::of_link(file.proc_fd_path()).and_then(|id| visits.get(&id));
     let mut found = BTreeMap::new();
     // Any user can make the search long.
-    if !visits.values().any(|it| it.is_used) && earlier.is_empty() && named.is_empty() {
-        return found;
-    }
+    let has_clues = visits.values().any(|it| it.is_used) || !earlier.is_empty() || !named.is_empty();
     for top_path in TEMPORARY_DIRECTORIES.map(Path::new) {
         let Ok(top) = root.open_in_root(top_path) else { continue };
         let has_gap = visit(&top).is_none_or(|it| it.gap.is_some());
-        let mut search = |path: &Path, directory: &PathFd| {
-            for name in foreign_names(directory) {
+        let search = |path: &Path, directory: &PathFd, found: &mut BTreeMap<_, _>| {
+            for name in has_clues.then(|| foreign_names(directory)).into_iter().flatten() {
                 let Ok(file) = directory.open_beneath(name.as_ref()) else { continue };
                 // The files in root's directories are entries themselves.
                 let is_roots = path == top_path && file.metadata().uid() == 0 && file.metadata().is_dir();
@@ -140,28 +138,20 @@ pub(super) fn find(
                 }
             }
         };
-        search(top_path, &top);
-        roots_directories(&top).for_each(|(name, below)| search(&top_path.join(name), &below));
-    }
-    found
-}
-
-/// Returns root's directories in which the user can have files, but cannot list them.
-pub(super) fn find_drop_boxes(root: &PathFd) -> BTreeMap<SavedPath, ForeignEntry> {
-    let mut found = BTreeMap::new();
-    for top_path in TEMPORARY_DIRECTORIES.map(Path::new) {
-        let Ok(top) = root.open_in_root(top_path) else { continue };
-        for (name, directory) in roots_directories(&top) {
-            let path = top_path.join(name);
-            if !is_pam_tmpdir(&path)
-                && is_allowed(&directory, Access::EXEC_OK)
-                && !is_allowed(&directory, Access::READ_OK)
-            {
+        search(top_path, &top, &mut found);
+        for (path, below) in roots_directories(&top).map(|(name, below)| (top_path.join(name), below)) {
+            search(&path, &below, &mut found);
+            if !is_pam_tmpdir(&path) && is_drop_box(&below) {
                 found.insert(path.into(), ForeignEntry::Owned { owner: 0, has_files: true });
             }
         }
     }
     found
+}
+
+/// Returns whether the user can have files in a directory, but cannot list them.
+fn is_drop_box(directory: &PathFd) -> bool {
+    is_allowed(directory, Access::EXEC_OK) && !is_allowed(directory, Access::READ_OK)
 }
 
 fn is_accessible(file: &PathFd) -> bool {
