@@ -34,7 +34,7 @@ mod shutdown;
 mod start;
 mod supervisor;
 pub mod view;
-mod warden_client;
+pub mod warden_client;
 mod why;
 
 pub use access::TESTLOAD_COMM;

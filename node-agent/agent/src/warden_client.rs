@@ -13,23 +13,36 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::{Instant, timeout_at};
 use transport::frame::{FrameError, Reader, Writer};
 
+/// A connection to a warden's control socket.
 #[derive(Debug)]
-pub(crate) struct WardenConnection {
+pub struct WardenConnection {
     reader: Reader<OwnedReadHalf>,
     writer: Writer<OwnedWriteHalf>,
 }
 
 impl WardenConnection {
-    pub(crate) async fn connect(socket: &Path) -> io::Result<WardenConnection> {
+    /// Connects to a warden.
+    ///
+    /// # Errors
+    /// Fails if no warden listens there.
+    pub async fn connect(socket: &Path) -> io::Result<WardenConnection> {
         let (reader, writer) = UnixStream::connect(socket).await?.into_split();
         Ok(WardenConnection { reader: Reader::new(reader), writer: Writer::new(writer) })
     }
 
-    pub(crate) async fn send(&mut self, message: &ToWarden) -> Result<(), WardenError> {
+    /// Sends a request.
+    ///
+    /// # Errors
+    /// Fails if the connection has broken.
+    pub async fn send(&mut self, message: &ToWarden) -> Result<(), WardenError> {
         exchange::send_to_warden(&mut self.writer, message).await.map_err(WardenError::Transport)
     }
 
-    pub(crate) async fn recv(&mut self) -> Result<FromWarden, WardenError> {
+    /// Waits for the next reply.
+    ///
+    /// # Errors
+    /// Fails if the connection has broken or is closed.
+    pub async fn recv(&mut self) -> Result<FromWarden, WardenError> {
         let message = exchange::recv_reply(&mut self.reader).await.map_err(WardenError::Transport)?;
         message.ok_or(WardenError::ConnectionClosed)
     }
@@ -148,7 +161,8 @@ async fn connect_and_request(
 
 /// A failure to start a warden or to communicate with it.
 #[derive(Debug, Error)]
-pub(crate) enum WardenError {
+#[allow(missing_docs, reason = "the error messages document the variants")]
+pub enum WardenError {
     #[error("cannot start the warden")]
     Spawn(#[source] io::Error),
     /// The warden was not started because the user's quota of UDP ports is used up.
@@ -171,6 +185,8 @@ pub(crate) enum WardenError {
     Transport(#[source] FrameError),
     #[error("the warden closed the connection")]
     ConnectionClosed,
+    #[error("the warden refused: {0}")]
+    Refused(String),
     #[error("the warden sent an unexpected reply")]
     UnexpectedReply,
 }
@@ -190,7 +206,7 @@ const WARDEN_REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 #[error(
     "{user} has {family_count} families that use this node's UDP ports, and no more ports are free for that user"
 )]
-pub(crate) struct NoUdpPorts {
+pub struct NoUdpPorts {
     pub(crate) user: String,
     pub(crate) family_count: u64,
 }

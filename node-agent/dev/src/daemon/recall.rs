@@ -6,6 +6,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use agent::warden_client::WardenError;
 use itertools::Itertools;
 use machine::exit::error_chain;
 use machine::procfs;
@@ -13,7 +14,7 @@ use protocol::control::{FromWarden, ToWarden, WardenRole, WardenStatus};
 use tokio::time::{Instant, sleep};
 
 use crate::cleanup;
-use crate::wardens::{WardenError, fetch_status, send_request};
+use crate::wardens::{fetch_status, send_request};
 
 /// Brings home the families whose home wardens have their sockets in `wardens`. Each success or failure is passed to
 /// `report`.
@@ -23,7 +24,7 @@ pub(super) async fn recall_all_families(wardens: &Path, report: impl Fn(String))
         let status = match fetch_status(&socket, deadline).await {
             Ok(status) if status.role == WardenRole::Home => status,
             // A warden exits when its process has come home or exited.
-            Ok(_) | Err(WardenError::Connect(_) | WardenError::WardenExited) => continue,
+            Ok(_) | Err(WardenError::Connect(_) | WardenError::ConnectionClosed) => continue,
             Err(error) => {
                 report(format!("cannot bring a process home: {}: {}", socket.display(), error_chain(&error)));
                 continue;

@@ -7,13 +7,14 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use agent::warden_client::WardenError;
 use protocol::control::{RecoveryStatus, WardenRole, WardenStatus};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cleanup;
 use crate::daemon_client::PowerCutRequest;
-use crate::wardens::{WardenError, fetch_status};
+use crate::wardens::fetch_status;
 
 /// The state that the power cut shares with the workers' connections.
 #[derive(Debug, Default)]
@@ -120,7 +121,7 @@ async fn families_away(wardens: &Path) -> Option<Vec<WardenStatus>> {
                 families.push(status);
             }
             // A warden exits when its family has come home.
-            Ok(_) | Err(WardenError::Connect(_) | WardenError::WardenExited) => {}
+            Ok(_) | Err(WardenError::Connect(_) | WardenError::ConnectionClosed) => {}
             Err(_) => return None,
         }
     }
