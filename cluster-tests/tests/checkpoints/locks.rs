@@ -231,28 +231,24 @@ pub(super) fn beside_a_stalled_mount() {
     let mut lab = cluster(1, NO_BALANCING);
     let shell = Shell::on_disk(&lab, "stalled");
     shell.write("mount", STALLED_MOUNT);
-    let script = |name| {
-        format!(
-            "mkdir -p /tmp/{name}/saved; cd /tmp/{name}; echo old | tee state >saved/part; cd - >/dev/null; PAUSE; cat /tmp/{name}/state /tmp/{name}/saved/part 2>&- || :"
-        )
-    };
+    let script =
+        |name| format!("mkdir /tmp/{name}; echo old >/tmp/{name}.state; PAUSE; cat /tmp/{name}.state");
     let early = suspend(User::Worker, &shell, "early", &script("early"));
     run_as(User::Root, &shell, &format!("bash -e mount /tmp/remote user_id={}", User::Worker.id()));
     let late = suspend(User::Worker, &shell, "late", &script("late"));
     let journal = format!("/dev/shm/.homing-restored-{}-7", User::Worker.id());
-    for path in ["/tmp/late/saved", "/tmp/early/saved", &journal] {
+    for path in ["/tmp/late", &journal] {
         run_as(User::Root, &shell, &format!("bash -e mount {path} user_id=0,allow_other"));
     }
-    assert_fails(&shell, &format!("homing resume {late}"), 6, "/tmp/late/saved (a mount, perhaps");
+    assert_fails(&shell, &format!("homing resume {late}"), 6, "/tmp/late (a mount on or in it");
     run_as(User::Worker, &shell, &format!("homing resume {late}; homing suspend {late}"));
-    shell.run("sh -c 'echo new | tee /tmp/early/state /tmp/late/state'");
+    shell.run("sh -c 'echo new | tee /tmp/early.state /tmp/late.state'");
     shut_down(&lab);
     assert!(is_final(&lab, &early) && is_final(&lab, &late));
     reboot(&mut lab);
     let shell = Shell::on_disk(&lab, "stalled");
     shell.stop();
-    // Only the job that has continued beside the mount has given up its hidden file.
-    for (id, named, output) in [(early, "/tmp/early/*", "new\nold"), (late, "/tmp/remote", "new")] {
+    for (id, named) in [(early, "/tmp/*"), (late, "/tmp/remote")] {
         // Several obstacles are listed in a file.
         let script = format!(
             "homing resume {id} 2>reason || cat reason $(grep -o '/tmp/.homing-restored-lacks-[[:alnum:]]*' reason)"
@@ -260,7 +256,7 @@ pub(super) fn beside_a_stalled_mount() {
         shell.write("reasons", &script);
         let reasons = shell.run("sh reasons");
         assert!(reasons.contains(&format!("{named} (it could not be searched")), "{reasons}");
-        assert_eq!(finish(User::Worker, &shell, &id), output);
+        assert_eq!(finish(User::Worker, &shell, &id), "new");
     }
 }
 
@@ -272,10 +268,12 @@ pub(super) fn behind_a_mount() {
         User::Worker,
         &shell,
         "job",
-        "mkdir -p /tmp/w/sub; echo 1 >/tmp/w/sub/s; PAUSE; cat /tmp/w/sub/s",
+        "mkdir -p /tmp/w/sub; echo 1 | tee /tmp/w/sub/s >/tmp/log; PAUSE; cat /tmp/w/sub/s /tmp/log",
     );
     let script = "mkdir /tmp/cwd; cd /tmp/cwd; echo 2 >s; (cd $OLDPWD; PAUSE); cat s";
     let inside = suspend(User::Worker, &shell, "inside", script);
+    // This shutdown must keep the hidden file.
+    lab.node(1).run(&["bash", "-ec", STALLED_MOUNT, "", "/tmp/cwd", "user_id=0,allow_other"]).unwrap();
     shut_down(&lab);
     reboot_with(&mut lab, |lab| {
         for path in ["/tmp/w/sub", "/tmp/cwd"] {
@@ -285,12 +283,15 @@ pub(super) fn behind_a_mount() {
     });
     let shell = Shell::on_disk(&lab, "hidden");
     shell.stop();
-    assert_fails(&shell, &format!("homing resume {id}"), 6, "/tmp/w/sub (a mount, perhaps");
+    // The job's other entry is back already.
+    shell.run("sh -c 'echo 3 >>/tmp/log'");
+    assert_fails(&shell, &format!("homing resume {id}"), 6, "/tmp/w (a mount on or in it");
     for _ in 0..2 {
         assert_fails(&shell, &format!("homing resume {inside}"), 6, "unmount that");
     }
     run_as(User::Root, &shell, "umount -icl /tmp/w/sub /tmp/cwd; rmdir /tmp/w/sub /tmp/cwd");
-    assert_eq!([id, inside].map(|id| finish(User::Worker, &shell, &id)), ["1", "2"]);
+    assert_fails(&shell, &format!("homing resume {inside}"), 6, "an older state");
+    assert_eq!([id, inside].map(|id| finish(User::Worker, &shell, &id)), ["1\n1\n3", "2"]);
 }
 
 /// A name that one user has released, and another has taken, goes to the latter after a power cut.

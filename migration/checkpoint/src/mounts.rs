@@ -12,7 +12,7 @@ use rustix::fs::{AtFlags, CWD, Statx, StatxAttributes, StatxFlags, statx};
 use rustix::process::geteuid;
 
 use crate::TEMPORARY_DIRECTORIES;
-use crate::description::{Description, ForeignEntry, SavedPath, TemporaryEntry, TemporaryItem};
+use crate::description::{Description, ForeignEntry, SavedPath, TemporaryEntry};
 use crate::file::CheckpointFile;
 
 /// The mounts below some directories that this user can reach, without those below a remote one.
@@ -45,39 +45,28 @@ impl Mounts {
     }
 }
 
-/// The temporary files of a checkpoint that remote mounts now hide.
+/// The temporary entries of a checkpoint that remote mounts now hide, even in part. One that is restored in part would count as whole.
 #[derive(Debug, Default)]
 pub(crate) struct HiddenFiles {
     pub(crate) mounts: Vec<SavedPath>,
-    /// The entries, each with only its hidden items.
-    pub(crate) parts: Vec<TemporaryEntry>,
+    pub(crate) entries: Vec<TemporaryEntry>,
 }
 
 impl CheckpointFile {
-    /// Takes the temporary files that a remote mount now hides out of the description. This must precede any look at the files.
+    /// Takes the temporary entries that a remote mount now hides out of the description. This must precede any look at the files.
     pub fn set_hidden_files_aside(&mut self) {
         let Description { temporary, foreign_temporary, .. } = &mut self.description;
-        let HiddenFiles { mounts, parts } = &mut self.hidden;
+        let HiddenFiles { mounts, entries } = &mut self.hidden;
         for mount in Mounts::below(&TEMPORARY_DIRECTORIES.map(Path::new)).remote {
-            let (is_hidden, count) = (|path: &SavedPath| path.as_path().starts_with(&mount), parts.len());
-            parts.extend(temporary.extract_if(.., |entry| is_hidden(&entry.path)));
-            for entry in &mut *temporary {
-                let is_below =
-                    |name: &SavedPath| is_hidden(&entry.path.as_path().with_file_name(name.as_path()).into());
-                let is_lost = |item: &mut TemporaryItem| {
-                    is_below(&item.path) || item.original.as_ref().is_some_and(is_below)
-                };
-                let items: Vec<_> = entry.items.extract_if(.., is_lost).collect();
-                entry.items.iter_mut().for_each(|item| _ = item.twin.take_if(|twin| is_hidden(twin)));
-                parts.extend((!items.is_empty()).then(|| TemporaryEntry {
-                    path: entry.path.clone(),
-                    items,
-                    ..*entry
-                }));
-            }
+            let (is_hidden, count) = (|path: &SavedPath| path.as_path().starts_with(&mount), entries.len());
+            entries.extend(temporary.extract_if(.., |entry| {
+                is_hidden(&entry.path) || entry.items.iter().any(|item| is_hidden(&entry.path_of(&item.path)))
+            }));
+            let items = temporary.iter_mut().flat_map(|entry| &mut entry.items);
+            items.for_each(|item| _ = item.twin.take_if(|twin| is_hidden(twin)));
             let foreign = foreign_temporary
                 .extract_if(.., |path, it| *it != ForeignEntry::RemoteMount && is_hidden(path));
-            if foreign.count() > 0 || parts.len() > count {
+            if foreign.count() > 0 || entries.len() > count {
                 mounts.push(mount.into());
             }
         }

@@ -31,7 +31,7 @@ pub(super) enum Obstacle {
     Emptied,
     #[error("it could not be searched for files that the program may need")]
     Unsearched,
-    #[error("a mount, perhaps another user's, now hides its files")]
+    #[error("a mount on or in it, perhaps another user's, prevents its restore")]
     Hidden,
     #[error("its directory is gone")]
     NoDirectory,

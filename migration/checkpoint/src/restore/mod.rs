@@ -23,6 +23,7 @@ use crate::content::{self, ContentIndex, Progress, Store, Stores};
 use crate::description::{AreaOwner, Description, Life};
 use crate::file::{CheckpointFile, FormatError};
 use crate::link::Link;
+use crate::mounts::HiddenFiles;
 use crate::skeleton::{Plan, Skeleton};
 use doubts::Obstacle;
 use files::Files;
@@ -154,14 +155,15 @@ impl<'a> Restorer<'a> {
         let tree = &checkpoint.description;
         check_machine(tree)?;
         confine::set_soft_limit((Resource::Nofile, u64::MAX)).map_err(io::Error::from)?;
-        let hidden = &checkpoint.hidden.mounts;
-        if let Some(mount) = hidden.iter().find(|mount| tree.uses(mount.as_path())) {
+        let HiddenFiles { mounts, entries } = &checkpoint.hidden;
+        if let Some(mount) = mounts.iter().find(|mount| tree.uses(mount.as_path())) {
             return Err(files::file_error("use its files in", mount.as_path())(Obstacle::Hidden.into()));
         }
-        // Nothing is created before the user has agreed to do without the hidden files.
-        let mut lacking: Vec<_> = hidden.iter().map(|mount| (mount.clone(), Obstacle::Hidden)).collect();
-        doubts::check(lacking.clone(), guessed, |lacking| temporary::copy_deleted(tree, lacking))?;
-        lacking.extend(temporary::restore(checkpoint, deleted)?);
+        let mut lacking = temporary::restore(checkpoint, deleted)?;
+        let hidden = mounts
+            .iter()
+            .chain(entries.iter().map(|entry| &entry.path).filter(|path| !mounts.contains(path)));
+        lacking.extend(hidden.map(|path| (path.clone(), Obstacle::Hidden)));
         let files = Files::check(tree, grown);
         let shifted = files.iter().flat_map(|files| open_files::shifted_directories(tree, files));
         lacking.extend(shifted.map(|path| (path.clone(), Obstacle::OtherPositions)));

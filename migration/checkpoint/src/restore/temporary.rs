@@ -159,11 +159,12 @@ pub(crate) fn undo_reboot(tree: &Description) -> io::Result<(BTreeSet<SavedPath>
 /// Fails if an entry or the list cannot be written.
 pub fn create_temporary_files(checkpoint: &CheckpointFile, existed: Option<&fs::File>) -> io::Result<()> {
     let tree = &checkpoint.description;
-    // An entry that is created in part would count as restored.
-    if tree.origin.is_this_boot() || !checkpoint.hidden.mounts.is_empty() {
+    if tree.origin.is_this_boot() {
         return Ok(());
     }
-    let (paths, restored) = undo_reboot(tree)?;
+    let (mut paths, restored) = undo_reboot(tree)?;
+    // Some of those may be hidden now.
+    paths.extend(tree.existed_temporary.iter().cloned());
     if let Some(list) = existed.filter(|_| paths != tree.existed_temporary) {
         checkpoint.write_existed_list(list, &paths)?;
     }

@@ -38,22 +38,6 @@ pub(in crate::save) fn read_again(tree: &Description) -> io::Result<Vec<Temporar
     Ok(entries)
 }
 
-/// Adds the files that could not be read again as they were saved. The restore asks before the tree gets them.
-pub(in crate::save) fn keep_hidden(entries: &mut Vec<TemporaryEntry>, parts: Vec<TemporaryEntry>) {
-    for mut part in parts {
-        let Some(entry) = entries.iter_mut().find(|entry| entry.path == part.path) else {
-            entries.push(TemporaryEntry { lacks_listed_files: true, ..part });
-            continue;
-        };
-        // A hard link to a hidden file has been read under its other name.
-        let read: HashSet<_> = entry.items.iter().map(|item| item.path.as_path()).collect();
-        part.items.retain(|item| !item.is_deleted && !read.contains(item.path.as_path()));
-        let end = present_items(entry).len();
-        entry.items.splice(end..end, part.items);
-        entry.lacks_listed_files = true;
-    }
-}
-
 /// A directory that has been created again lists its files in another order.
 pub(in crate::save) fn are_same(one: &[TemporaryEntry], other: &[TemporaryEntry]) -> bool {
     fn parts(entry: &TemporaryEntry) -> (TemporaryEntry, Vec<&TemporaryItem>) {
