@@ -270,16 +270,16 @@ pub(super) fn behind_a_mount() {
         "job",
         "mkdir -p /tmp/w/sub; echo 1 | tee /tmp/w/sub/s >/tmp/log; PAUSE; cat /tmp/w/sub/s /tmp/log",
     );
-    let script = "mkdir /tmp/cwd; cd /tmp/cwd; echo 2 >s; (cd $OLDPWD; PAUSE); cat s";
+    let script = "mkdir -p /tmp/two/a /tmp/two/cwd; cd /tmp/two/cwd; echo 2 >s; (cd $OLDPWD; PAUSE); cat s";
     let inside = suspend(User::Worker, &shell, "inside", script);
     // This shutdown must keep the hidden file.
-    lab.node(1).run(&["bash", "-ec", STALLED_MOUNT, "", "/tmp/cwd", "user_id=0,allow_other"]).unwrap();
+    lab.node(1).run(&["bash", "-ec", STALLED_MOUNT, "", "/tmp/two/cwd", "user_id=0,allow_other"]).unwrap();
     shut_down(&lab);
     reboot_with(&mut lab, |lab| {
-        for path in ["/tmp/w/sub", "/tmp/cwd"] {
+        for path in ["/tmp/w/sub", "/tmp/two/a", "/tmp/two/cwd"] {
             lab.node(1).run(&["bash", "-ec", STALLED_MOUNT, "", path, "user_id=0,allow_other"]).unwrap();
         }
-        lab.node(1).run(&["chown", &User::Worker.id().to_string(), "/tmp/w"]).unwrap();
+        lab.node(1).run(&["chown", &User::Worker.id().to_string(), "/tmp/w", "/tmp/two"]).unwrap();
     });
     let shell = Shell::on_disk(&lab, "hidden");
     shell.stop();
@@ -289,8 +289,13 @@ pub(super) fn behind_a_mount() {
     for _ in 0..2 {
         assert_fails(&shell, &format!("homing resume {inside}"), 6, "unmount that");
     }
-    run_as(User::Root, &shell, "umount -icl /tmp/w/sub /tmp/cwd; rmdir /tmp/w/sub /tmp/cwd");
-    assert_fails(&shell, &format!("homing resume {inside}"), 6, "an older state");
+    run_as(
+        User::Root,
+        &shell,
+        "cd /tmp; umount -icl $PWD/w/sub $PWD/two/a $PWD/two/cwd; rmdir w/sub two/a two/cwd",
+    );
+    assert_fails(&shell, &format!("homing resume {id}"), 6, "/tmp/w (it is as last saved");
+    assert_fails(&shell, &format!("homing resume {inside}"), 6, "it may need");
     assert_eq!([id, inside].map(|id| finish(User::Worker, &shell, &id)), ["1\n1\n3", "2"]);
 }
 

@@ -58,15 +58,16 @@ impl CheckpointFile {
         let Description { temporary, foreign_temporary, .. } = &mut self.description;
         let HiddenFiles { mounts, entries } = &mut self.hidden;
         for mount in Mounts::below(&TEMPORARY_DIRECTORIES.map(Path::new)).remote {
-            let (is_hidden, count) = (|path: &SavedPath| path.as_path().starts_with(&mount), entries.len());
-            entries.extend(temporary.extract_if(.., |entry| {
+            let is_hidden = |path: &SavedPath| path.as_path().starts_with(&mount);
+            let is_affected = |entry: &TemporaryEntry| {
                 is_hidden(&entry.path) || entry.items.iter().any(|item| is_hidden(&entry.path_of(&item.path)))
-            }));
+            };
+            entries.extend(temporary.extract_if(.., |entry| is_affected(entry)));
             let items = temporary.iter_mut().flat_map(|entry| &mut entry.items);
             items.for_each(|item| _ = item.twin.take_if(|twin| is_hidden(twin)));
             let foreign = foreign_temporary
                 .extract_if(.., |path, it| *it != ForeignEntry::RemoteMount && is_hidden(path));
-            if foreign.count() > 0 || entries.len() > count {
+            if foreign.count() > 0 || entries.iter().any(is_affected) {
                 mounts.push(mount.into());
             }
         }

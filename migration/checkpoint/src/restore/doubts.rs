@@ -84,7 +84,7 @@ pub(super) fn check(
         GuessedFiles::Omit => return Ok(()),
     };
     let (mut is_agreed, mut receipt) = (true, Vec::new());
-    // Consent to one obstacle covers neither another user's file in that place, nor a later deletion.
+    // Consent to one obstacle covers neither another user's file in that place, nor a later deletion. A mount hides the others.
     for (class, only) in (0..).zip([
         None,
         Some(Obstacle::Foreign),
@@ -96,8 +96,10 @@ pub(super) fn check(
         let is_reported = |word: &String| earlier.contains(&word.as_str());
         let (any, mut words) = (word(b""), Vec::new());
         for (path, obstacle) in &lacking {
-            let (word, applies) =
-                (word(path.as_path().as_os_str().as_bytes()), only.is_none_or(|only| *obstacle == only));
+            let (word, applies) = (
+                word(path.as_path().as_os_str().as_bytes()),
+                only.map_or(*obstacle != Obstacle::Hidden, |only| *obstacle == only),
+            );
             is_agreed &= !applies || is_reported(&word) || is_reported(&any);
             // Otherwise another user could hold the job by taking and releasing names.
             if applies || is_reported(&word) {

@@ -82,10 +82,8 @@ impl<'a> Candidates<'a> {
                 || tree.temporary.iter().any(|entry| path.starts_with(entry.path.as_path()))
         };
         let mounts = Mounts::below(&TEMPORARY_DIRECTORIES.map(Path::new));
-        let unrecorded = later::on_mounts(&mounts.local)
-            .into_iter()
-            .filter(|entry| !is_decided(entry.path.as_path()))
-            .collect_vec();
+        let mut unrecorded = later::on_mounts(&mounts.local);
+        unrecorded.retain(|entry| !is_decided(entry.path.as_path()));
         tree.temporary.extend(unrecorded);
         tree.foreign_temporary = foreign::find(self.root, recorded, &self.named, &earlier.guesses);
         tree.foreign_temporary
