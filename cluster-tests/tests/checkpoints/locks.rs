@@ -294,6 +294,9 @@ pub(super) fn behind_a_mount() {
         &shell,
         "cd /tmp; umount -icl $PWD/w/sub $PWD/two/a $PWD/two/cwd; rmdir w/sub two/a two/cwd",
     );
+    shut_down(&lab);
+    reboot(&mut lab);
+    let shell = Shell::on_disk(&lab, "hidden");
     assert_fails(&shell, &format!("homing resume {id}"), 6, "/tmp/w (it is as last saved");
     assert_fails(&shell, &format!("homing resume {inside}"), 6, "it may need");
     assert_eq!([id, inside].map(|id| finish(User::Worker, &shell, &id)), ["1\n1\n3", "2"]);

@@ -87,8 +87,9 @@ fn keep(records_dir: &Path) {
             let is_early = |all: &mut HashMap<_, _>| !is_current && all.values().any(|other| *other > own);
             progress.wait_while_until(&mut waiting.lock(), is_early, deadline);
             let helper = record.open_update().and_then(|update| reading_helper("keep", record, update));
-            if let Err(error) = helper.and_then(run) {
-                warn(record, "cannot restore its temporary files", &error);
+            match helper.and_then(run).and_then(|report| Ok(serde_json::from_slice::<bool>(&report)?)) {
+                Ok(is_late) => set_marks(is_late.then_some(task), Mark::Outdated, true),
+                Err(error) => warn(record, "cannot restore its temporary files", &error),
             }
             waiting.lock().remove(record.dir());
             progress.notify_all();

@@ -67,9 +67,6 @@ struct Journal {
     /// The entries that have been created with all their files.
     #[serde(default)]
     whole: BTreeSet<SavedPath>,
-    /// The entries that a mount has kept from being created. Other programs may have used their names meanwhile.
-    #[serde(default)]
-    late: BTreeSet<SavedPath>,
 }
 
 /// The first try to restore a program from an earlier boot. It has used no other entries than these before then.
@@ -164,10 +161,6 @@ pub fn create_temporary_files(checkpoint: &CheckpointFile, existed: Option<&fs::
     let tree = &checkpoint.description;
     if tree.origin.is_this_boot() {
         return Ok(());
-    }
-    let hidden = checkpoint.hidden.entries.iter().map(|entry| &entry.path);
-    for path in hidden.filter(|path| !tree.existed_temporary.contains(path)) {
-        with_journal(|journal| journal.late.insert(path.clone()))?;
     }
     let (mut paths, restored) = undo_reboot(tree)?;
     // Some of those may be hidden now.
@@ -264,8 +257,6 @@ impl Journal {
             let arrival = self.arrivals.entry(origin.started_unix_ms).or_insert(first);
             arrival.entries.extend(tree.temporary.iter().map(|entry| entry.path.clone()));
             self.restore_after_reboot(tree, deleted, &mut lacking)?;
-            let late = tree.temporary.iter().filter(|entry| self.late.contains(&entry.path));
-            lacking.extend(late.map(|entry| (entry.path.clone(), Obstacle::Outdated)));
         }
         if deleted == DeletedFiles::Needed {
             lacking.extend(self.restore_deleted(tree)?);

@@ -129,6 +129,7 @@ pub fn write_update(
 
 /// Becomes `user`, creates the temporary files of their suspended job that a reboot has deleted, and keeps cleaners from deleting
 /// them. `update` is the last boot's update, or empty. It keeps the [list](CheckpointFile::read_existed_list) `existed`.
+/// Returns whether a mount keeps an entry from being created, so that other programs may use its name meanwhile.
 ///
 /// # Errors
 /// Fails if the checkpoint is damaged, or an entry or the list cannot be written.
@@ -137,13 +138,16 @@ pub fn keep_temporary_files(
     update: &File,
     existed: Option<&File>,
     user: &Credentials,
-) -> io::Result<()> {
+) -> io::Result<bool> {
     let checkpoint = read_as_user(checkpoint, update, existed, user)?;
     let tree = &checkpoint.description;
     if may_be_cleaned(&tree.origin) {
         keep_from_cleaners(tree);
     }
-    create_temporary_files(&checkpoint, existed)
+    let created = create_temporary_files(&checkpoint, existed);
+    let is_late = checkpoint.hidden.entries.iter().any(|entry| !tree.existed_temporary.contains(&entry.path));
+    // The resumption reports any other obstacle.
+    if is_late && !tree.origin.is_this_boot() { Ok(true) } else { created.map(|()| false) }
 }
 
 fn read_as_user(

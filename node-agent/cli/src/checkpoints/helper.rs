@@ -54,7 +54,9 @@ fn carry_out(common: &CommonArgs, task: HelperTask) -> io::Result<()> {
             })?;
             Ok(serde_json::to_writer(io::stderr(), &writers)?)
         }
-        HelperTask::Keep(task) => work_for_suspended(task, helper::keep_temporary_files),
+        HelperTask::Keep(task) => {
+            Ok(serde_json::to_writer(io::stderr(), &work_for_suspended(task, helper::keep_temporary_files)?)?)
+        }
     }
 }
 
