@@ -340,8 +340,8 @@ pub(super) fn of_root() {
     }
 }
 
-/// A lock is released after a shutdown has suspended its job, while the agent waits for another one. The user's commands take
-/// all of their connections.
+/// A lock is released after a shutdown has suspended its job, while the agent waits for another one. A program takes
+/// all of the user's connections.
 pub(super) fn during_a_shutdown() {
     let mut lab = cluster(1, NO_BALANCING);
     let shell = Shell::on_disk(&lab, "shutdown");
@@ -349,20 +349,15 @@ pub(super) fn during_a_shutdown() {
     let id = shell.submit("--cpus 0 -- bash job");
     shell.submit("--cpus 0 -- sh -c 'echo $PPID >parent.pid; exec idle slow 1'");
     let [_, _, parent] = ["job", "slow", "parent"].map(|name| shell.pid(name).to_string());
-    shell.run(&format!("sh -c 'for i in $(seq 16); do setsid -f homing wait {id} >/dev/null 2>&1; done'"));
-    wait_until(&lab, "the connections", || {
-        shell.run("cat /proc/net/unix").matches("agent.sock").count() > 16
-    });
+    shell.write("connect.py", HOLD_CONNECTIONS);
+    let connections = shell.start_as(User::Worker, "python3 connect.py");
+    shell.pid("connections");
     lab.node(1).run(&["kill", "-STOP", &parent]).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| shut_down(&lab));
         wait_until(&lab, "the suspension", || has_file(&lab, &id, "suspended"));
         shell.run("rm /tmp/lock");
-        let waits = ["-f", "homing wai[t]"];
-        lab.node(1).run(&[&["pkill"][..], &waits].concat()).unwrap();
-        wait_until(&lab, "the commands to end", || {
-            lab.node(1).run(&[&["pgrep"][..], &waits].concat()).is_err()
-        });
+        succeeded(&connections.finish(wait_timeout()).unwrap());
         lab.node(1).run(&["kill", "-CONT", &parent]).unwrap();
     });
     reboot(&mut lab);
@@ -393,3 +388,26 @@ fn is_final(lab: &Lab, id: &str) -> bool {
 /// Mounts FUSE at `$1`, with the options `$2` and a server that never answers.
 const STALLED_MOUNT: &str = "cd /dev; mknod fuse c 10 229; exec 3<>fuse; rm fuse; mkdir -p $1; \
     mount -ict fuse -o fd=3,rootmode=40000,group_id=0,$2 stalled $1; setsid -f sleep infinity >&- 2>&-";
+
+/// Keeps 16 connections to the agent until its input ends. No command keeps one for long, so it borrows the greeting of one.
+const HOLD_CONNECTIONS: &str = r#"
+import contextlib, os, socket, subprocess, sys
+server = socket.socket(socket.AF_UNIX)
+server.bind("greeting.sock")
+server.listen()
+command = subprocess.Popen(["homing", "--socket", "greeting.sock", "nodes"])
+greeting = server.accept()[0].recv(4096)
+command.kill()
+command.wait()
+held = []
+while len(held) < 16:
+    with contextlib.suppress(ConnectionError):
+        agent = socket.socket(socket.AF_UNIX)
+        agent.connect("/run/homing/agent.sock")
+        agent.sendall(greeting)
+        if agent.recv(4096):
+            held.append(agent)
+with open("connections.pid", "w") as file:
+    print(os.getpid(), file=file)
+sys.stdin.read()
+"#;
