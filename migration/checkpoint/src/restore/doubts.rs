@@ -84,6 +84,9 @@ pub(super) fn check(
         GuessedFiles::Omit => return Ok(()),
     };
     let (mut is_agreed, mut receipt) = (true, Vec::new());
+    // A receipt for any entry must not cover those that a mount hid when it was given.
+    let hidden = lacking.iter().filter(|(_, obstacle)| *obstacle == Obstacle::Hidden);
+    let any_name: String = hidden.map(|(path, _)| format!("\0{path}")).collect();
     // Consent to one obstacle covers neither another user's file in that place, nor a later deletion. A mount hides the others.
     for (class, only) in (0..).zip([
         None,
@@ -94,7 +97,7 @@ pub(super) fn check(
     ]) {
         let word = |name: &[u8]| format!("{:08x}", XxHash3_64::oneshot_with_seed(boot ^ class, name) >> 32);
         let is_reported = |word: &String| earlier.contains(&word.as_str());
-        let (any, mut words) = (word(b""), Vec::new());
+        let (any, mut words) = (word(any_name.as_bytes()), Vec::new());
         for (path, obstacle) in &lacking {
             let (word, applies) = (
                 word(path.as_path().as_os_str().as_bytes()),
@@ -204,6 +207,21 @@ mod tests {
         );
         let RestoreError::GuessedFiles { receipt, .. } = error else { panic!("{error}") };
         check([(&paths[0], Obstacle::Deleted)], GuessedFiles::OmitReported(&receipt)).unwrap();
+    }
+
+    #[test]
+    fn consent_to_a_long_list_ends_when_a_mount_is_removed() {
+        let (paths, mut receipt) = (paths(60), String::new());
+        let refusals =
+            [Obstacle::Hidden, Obstacle::Hidden, Obstacle::Outdated, Obstacle::Outdated].map(|first| {
+                let obstacles = std::iter::once(first).chain(std::iter::repeat(Obstacle::Outdated));
+                let checked = check(paths.iter().zip(obstacles), GuessedFiles::OmitReported(&receipt));
+                let Err(RestoreError::GuessedFiles { lines, receipt: new }) = checked else { return false };
+                fs::remove_file(lines[0].split(' ').nth(4).unwrap()).unwrap();
+                receipt = new;
+                true
+            });
+        assert_eq!(refusals, [true, false, true, false]);
     }
 
     #[test]
