@@ -10,9 +10,9 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 
 use machine::units::to_usize;
+use machine::user_files::PathFd;
 use rustix::fs::OFlags;
 
-use super::item::find;
 use super::{Journal, Lacking, Obstacle, RestoreError, file_error};
 use crate::description::{Description, Origin, SavedPath, TemporaryEntry, TemporaryItem};
 use crate::file::overwrite;
@@ -29,20 +29,24 @@ pub(crate) fn may_be_cleaned(origin: &Origin) -> bool {
 pub(crate) fn keep_from_cleaners(tree: &Description) {
     // An entry that is not saved whole is left to the cleaners, which might otherwise take only its unsaved files.
     for entry in tree.temporary.iter().filter(|entry| entry.may_be_used() && !entry.is_partial) {
+        let Some((parent, name)) = entry.path.as_path().parent().zip(entry.path.as_path().file_name()) else {
+            continue;
+        };
+        let Ok(directory) = PathFd::locate(parent) else { continue };
         if entry.items.is_empty() {
-            let _ = read_a_little(entry.path.as_path(), false);
+            let _ = read_a_little(&directory, name.as_ref(), false);
         }
         // Cleaners remove only empty directories.
         let parents: HashSet<&Path> =
             entry.items.iter().filter_map(|item| item.path.as_path().parent()).collect();
         for item in entry.items.iter().filter(|item| !parents.contains(item.path.as_path())) {
-            let _ = read_a_little(entry.path_of(&item.path).as_path(), true);
+            let _ = read_a_little(&directory, item.path.as_path(), true);
         }
     }
 }
 
-fn read_a_little(path: &Path, may_list: bool) -> io::Result<()> {
-    let file = find(path)?.into_file()?;
+fn read_a_little(directory: &PathFd, path: &Path, may_list: bool) -> io::Result<()> {
+    let file = directory.open_beneath(path)?;
     match file.metadata() {
         found if found.is_file() => file.reopen(OFlags::RDONLY | OFlags::NONBLOCK)?.read(&mut [0]).map(drop),
         found if found.is_dir() && may_list => file.entries().map(|mut names| drop(names.next())),
@@ -197,13 +201,23 @@ impl TemporaryEntry {
     /// Returns the deleted items that must come back, and the topmost of the others.
     fn deleted_items(&self, tree: &Description) -> (Vec<&TemporaryItem>, Vec<&TemporaryItem>) {
         let (mut needed, mut others, mut deleted) = (Vec::new(), Vec::new(), HashMap::new());
+        let mut links: Vec<&Path> = Vec::new();
         let is_gone =
             |error: io::Error| matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory);
         for item in &self.items {
             let path = self.path_of(&item.path);
+            // No cleaner replaces a directory with a link, and that can lead to a stalled mount.
+            if links.iter().any(|link| item.path.as_path().starts_with(link)) && !tree.uses(path.as_path()) {
+                continue;
+            }
             let is_needed = match item.path.as_path().parent().and_then(|parent| deleted.get(parent)) {
                 Some(is_parent_needed) => *is_parent_needed,
-                None if !fs::symlink_metadata(path.as_path()).is_err_and(is_gone) => continue,
+                None if !fs::symlink_metadata(path.as_path()).is_err_and(is_gone) => {
+                    links.extend(
+                        (item.is_directory() && path.as_path().is_symlink()).then(|| item.path.as_path()),
+                    );
+                    continue;
+                }
                 None if tree.uses(path.as_path()) => true,
                 None => {
                     others.push(item);
