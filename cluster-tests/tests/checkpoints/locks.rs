@@ -236,6 +236,14 @@ pub(super) fn beside_a_stalled_mount() {
     let early = suspend(User::Worker, &shell, "early", &script("early"));
     run_as(User::Root, &shell, &format!("bash -e mount /tmp/remote user_id={}", User::Worker.id()));
     let late = suspend(User::Worker, &shell, "late", &script("late"));
+    let linked =
+        suspend(User::Worker, &shell, "linked", "mkdir -p /tmp/own/sub; : >/tmp/own/sub/part; PAUSE; :");
+    shell.run("sh -c 'rm -r /tmp/own/sub; ln -s /tmp/remote /tmp/own/sub'");
+    run_as(
+        User::Worker,
+        &shell,
+        &format!("homing resume {linked}; homing cancel {linked}; homing wait {linked} || :"),
+    );
     let journal = format!("/dev/shm/.homing-restored-{}-7", User::Worker.id());
     for path in ["/tmp/late", &journal] {
         run_as(User::Root, &shell, &format!("bash -e mount {path} user_id=0,allow_other"));
@@ -270,9 +278,11 @@ pub(super) fn behind_a_mount() {
         "job",
         "mkdir -p /tmp/w/sub; echo 1 | tee /tmp/w/sub/s >/tmp/log; PAUSE; cat /tmp/w/sub/s /tmp/log",
     );
-    let script = "mkdir -p /tmp/two/a /tmp/two/cwd; cd /tmp/two/cwd; echo 2 >s; (cd $OLDPWD; PAUSE); cat s";
+    let script =
+        "mkdir -p /tmp/two/a /tmp/two/cwd; cd /tmp/two/cwd; echo 2 >s; (cd $OLDPWD; PAUSE); cat s ../seen";
     let inside = suspend(User::Worker, &shell, "inside", script);
-    // This shutdown must keep the hidden file.
+    // This shutdown must keep the hidden file, and save the new one beside it.
+    shell.run("sh -c 'echo 4 >/tmp/two/seen'");
     lab.node(1).run(&["bash", "-ec", STALLED_MOUNT, "", "/tmp/two/cwd", "user_id=0,allow_other"]).unwrap();
     shut_down(&lab);
     reboot_with(&mut lab, |lab| {
@@ -299,7 +309,7 @@ pub(super) fn behind_a_mount() {
     let shell = Shell::on_disk(&lab, "hidden");
     assert_fails(&shell, &format!("homing resume {id}"), 6, "/tmp/w (it is as last saved");
     assert_fails(&shell, &format!("homing resume {inside}"), 6, "it may need");
-    assert_eq!([id, inside].map(|id| finish(User::Worker, &shell, &id)), ["1\n1\n3", "2"]);
+    assert_eq!([id, inside].map(|id| finish(User::Worker, &shell, &id)), ["1\n1\n3", "2\n4"]);
 }
 
 /// A name that one user has released, and another has taken, goes to the latter after a power cut.

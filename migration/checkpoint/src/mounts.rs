@@ -12,19 +12,19 @@ use rustix::fs::{AtFlags, CWD, Statx, StatxAttributes, StatxFlags, statx};
 use rustix::process::geteuid;
 
 use crate::TEMPORARY_DIRECTORIES;
-use crate::description::{Description, ForeignEntry, SavedPath, TemporaryEntry};
+use crate::description::{Description, ForeignEntry, SavedPath, TemporaryEntry, TemporaryItem};
 use crate::file::CheckpointFile;
 
 /// The mounts below some directories that this user can reach, without those below a remote one.
 #[derive(Debug, Default)]
-pub(crate) struct Mounts {
+pub(crate) struct ReachableMounts {
     pub(crate) local: Vec<PathBuf>,
     pub(crate) remote: Vec<PathBuf>,
 }
 
-impl Mounts {
-    pub(crate) fn below(tops: &[&Path]) -> Mounts {
-        let (table, mut mounts) = (mount_table("self").unwrap_or_default(), Mounts::default());
+impl ReachableMounts {
+    pub(crate) fn below(tops: &[&Path]) -> ReachableMounts {
+        let (table, mut mounts) = (mount_table("self").unwrap_or_default(), ReachableMounts::default());
         let path_of =
             |mount: &MountLine<'_>| PathBuf::from(OsString::from_vec(mount.unescaped_mount_point()));
         let is_below =
@@ -57,7 +57,7 @@ impl CheckpointFile {
     pub fn set_hidden_files_aside(&mut self) {
         let Description { temporary, foreign_temporary, .. } = &mut self.description;
         let HiddenFiles { mounts, entries } = &mut self.hidden;
-        for mount in Mounts::below(&TEMPORARY_DIRECTORIES.map(Path::new)).remote {
+        for mount in ReachableMounts::below(&TEMPORARY_DIRECTORIES.map(Path::new)).remote {
             let is_hidden = |path: &SavedPath| path.as_path().starts_with(&mount);
             let is_affected = |entry: &TemporaryEntry| {
                 is_hidden(&entry.path) || entry.items.iter().any(|item| is_hidden(&entry.path_of(&item.path)))
@@ -70,6 +70,39 @@ impl CheckpointFile {
             if foreign.count() > 0 || entries.iter().any(is_affected) {
                 mounts.push(mount.into());
             }
+        }
+    }
+}
+
+impl HiddenFiles {
+    /// Puts the visible items of the entries that exist in this boot back into the tree, so that an update reads them again.
+    pub(crate) fn return_visible_items(&mut self, tree: &mut Description) {
+        for entry in &mut self.entries {
+            let is_visible = |item: &TemporaryItem| {
+                let path = entry.path_of(&item.path);
+                !self.mounts.iter().any(|mount| path.as_path().starts_with(mount.as_path()))
+            };
+            let (visible, hidden): (Vec<_>, _) = entry.items.iter().cloned().partition(is_visible);
+            if !visible.is_empty()
+                && (tree.origin.is_this_boot() || tree.existed_temporary.contains(&entry.path))
+            {
+                tree.temporary.push(TemporaryEntry { path: entry.path.clone(), items: visible, ..*entry });
+                entry.items = hidden;
+            }
+        }
+    }
+
+    /// Adds the hidden items to an update as they were last saved. The restore asks before the tree gets them.
+    pub(crate) fn add_to(self, update: &mut Vec<TemporaryEntry>) {
+        for mut hidden in self.entries {
+            let Some(entry) = update.iter_mut().find(|entry| entry.path == hidden.path) else {
+                update.push(TemporaryEntry { lacks_listed_files: true, ..hidden });
+                continue;
+            };
+            hidden.items.retain(|item| !item.is_deleted);
+            let end = entry.items.partition_point(|item| !item.is_deleted);
+            entry.items.splice(end..end, hidden.items);
+            entry.lacks_listed_files = true;
         }
     }
 }

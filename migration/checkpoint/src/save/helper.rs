@@ -30,7 +30,7 @@ use super::{Order, Proceed, Report, SaveError, Summary, channels, disks};
 use crate::TEMPORARY_DIRECTORIES;
 use crate::caller::Mounts;
 use crate::content::{self, BLOCK_BYTES, ContentIndex};
-use crate::description::{Object, TemporaryEntry};
+use crate::description::Object;
 use crate::file::{self, CONTENT_OFFSET, CheckpointFile};
 use crate::link::Link;
 use crate::restore::{create_temporary_files, keep_from_cleaners, may_be_cleaned};
@@ -113,14 +113,14 @@ pub fn write_update(
     user: &Credentials,
     search_deadline: Instant,
 ) -> io::Result<Writers> {
-    let CheckpointFile { description: tree, hidden, .. } = read_as_user(checkpoint, output, existed, user)?;
+    let CheckpointFile { description: mut tree, mut hidden, .. } =
+        read_as_user(checkpoint, output, existed, user)?;
     output.set_len(0)?;
+    hidden.return_visible_items(&mut tree);
     let mut entries = update::read_again(&tree)?;
     entries.extend(later::list(&tree, &entries, &TEMPORARY_DIRECTORIES.map(Path::new), search_deadline));
     let writers = Writers::of(&entries);
-    // The restore asks before the tree gets these older files.
-    entries
-        .extend(hidden.entries.into_iter().map(|entry| TemporaryEntry { lacks_listed_files: true, ..entry }));
+    hidden.add_to(&mut entries);
     if !update::are_same(&entries, &tree.temporary) {
         file::finish(output, 0, &file::encode(&entries).ok_or(io::ErrorKind::FileTooLarge)?)?;
     }

@@ -16,7 +16,7 @@ use crate::TEMPORARY_DIRECTORIES;
 use crate::description::{
     Description, ForeignEntry, Guess, Object, Omission, Process, SavedPath, TemporaryEntry,
 };
-use crate::mounts::Mounts;
+use crate::mounts::ReachableMounts;
 use crate::restore::{EarlierRestores, earlier_restores};
 use evidence::Evidence;
 pub(super) use evidence::History;
@@ -81,7 +81,7 @@ impl<'a> Candidates<'a> {
             self.directories.iter().any(|directory| path.parent() == Some(&directory.path))
                 || tree.temporary.iter().any(|entry| path.starts_with(entry.path.as_path()))
         };
-        let mounts = Mounts::below(&TEMPORARY_DIRECTORIES.map(Path::new));
+        let mounts = ReachableMounts::below(&TEMPORARY_DIRECTORIES.map(Path::new));
         let mut unrecorded = later::on_mounts(&mounts.local);
         unrecorded.retain(|entry| !is_decided(entry.path.as_path()));
         tree.temporary.extend(unrecorded);

@@ -17,7 +17,7 @@ use super::files::{self, LISTED_ENTRIES_MAX, entry_names, has_changed_since};
 use super::foreign::is_allowed;
 use super::update::present_items;
 use crate::description::{Description, Omission, SavedPath, TemporaryEntry};
-use crate::mounts::Mounts;
+use crate::mounts::ReachableMounts;
 use crate::ownership::is_own;
 
 /// Searches `directories` and all of other users' below them. `present` is the state of the tree's entries now.
@@ -34,7 +34,7 @@ pub(in crate::save) fn list(
     let known = present.iter().map(|entry| entry.path.as_path()).collect();
     let mut search = Search { since_unix_ms: tree.origin.unix_ms, deadline, known, found: BTreeSet::new() };
     directories.iter().for_each(|top| search.add_all_below(top));
-    let mounts = Mounts::below(directories).remote.into_iter();
+    let mounts = ReachableMounts::below(directories).remote.into_iter();
     let new = mounts.filter(|mount| !tree.foreign_temporary.contains_key(&mount.clone().into()));
     // An entry below the mount would make the next steps look at it.
     search.found.extend(new.map(|mount| mount.with_file_name("*")));
