@@ -78,14 +78,18 @@ impl HiddenFiles {
     /// Puts the visible items of the entries that exist in this boot back into the tree, so that an update reads them again.
     pub(crate) fn return_visible_items(&mut self, tree: &mut Description) {
         for entry in &mut self.entries {
-            let is_visible = |item: &TemporaryItem| {
-                let path = entry.path_of(&item.path);
+            let is_visible = |name: &SavedPath| {
+                let path = entry.path_of(name);
                 !self.mounts.iter().any(|mount| path.as_path().starts_with(mount.as_path()))
             };
-            let (visible, hidden): (Vec<_>, _) = entry.items.iter().cloned().partition(is_visible);
-            if !visible.is_empty()
-                && (tree.origin.is_this_boot() || tree.existed_temporary.contains(&entry.path))
-            {
+            // A file with names on both sides can only be kept as one.
+            let is_on_one_side = |item: &TemporaryItem| {
+                item.original.iter().all(|other| is_visible(other) == is_visible(&item.path))
+            };
+            let (visible, hidden): (Vec<_>, _) =
+                entry.items.iter().cloned().partition(|item| is_visible(&item.path));
+            let exists = tree.origin.is_this_boot() || tree.existed_temporary.contains(&entry.path);
+            if exists && !visible.is_empty() && entry.items.iter().all(is_on_one_side) {
                 tree.temporary.push(TemporaryEntry { path: entry.path.clone(), items: visible, ..*entry });
                 entry.items = hidden;
             }
@@ -99,9 +103,8 @@ impl HiddenFiles {
                 update.push(TemporaryEntry { lacks_listed_files: true, ..hidden });
                 continue;
             };
-            hidden.items.retain(|item| !item.is_deleted);
-            let end = entry.items.partition_point(|item| !item.is_deleted);
-            entry.items.splice(end..end, hidden.items);
+            entry.items.append(&mut hidden.items);
+            entry.items.sort_by_key(|item| item.is_deleted);
             entry.lacks_listed_files = true;
         }
     }
@@ -132,4 +135,65 @@ fn is_local(mount: &MountLine<'_>) -> bool {
 fn cached_attributes(directory: impl AsFd, path: &OsStr) -> Option<Statx> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT | AtFlags::STATX_DONT_SYNC;
     statx(directory, path, flags, StatxFlags::BASIC_STATS).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::description::Origin;
+
+    /// Updates the entry `/tmp/w`, whose `sub` is hidden, and returns the items that are read again and those of the update.
+    fn update(items: &[(&str, Option<&str>, bool)]) -> [Vec<String>; 2] {
+        let saved = |name: &str| SavedPath::from(PathBuf::from(name));
+        let item = |&(path, original, is_deleted): &(&str, Option<&str>, bool)| TemporaryItem {
+            path: saved(path),
+            original: original.map(saved),
+            is_deleted,
+            twin: None,
+            partial_inode: None,
+            attributes: Vec::new(),
+            mode: 0,
+            group: None,
+            modified: (0, 0),
+            content: Vec::new(),
+        };
+        let entry = TemporaryEntry {
+            items: items.iter().map(item).collect(),
+            ..TemporaryEntry::guessed("/tmp/w".into())
+        };
+        let mut hidden = HiddenFiles { mounts: vec![saved("/tmp/w/sub")], entries: vec![entry] };
+        let origin = Origin { boot_id: machine::procfs::boot_id(), ..Origin::default() };
+        let mut tree = Description { origin, ..Description::default() };
+        let names = |tree: &Description| {
+            tree.temporary.iter().flat_map(|entry| &entry.items).map(|item| item.path.to_string()).collect()
+        };
+        hidden.return_visible_items(&mut tree);
+        let read = names(&tree);
+        hidden.add_to(&mut tree.temporary);
+        assert!(tree.temporary[0].lacks_listed_files);
+        [read, names(&tree)]
+    }
+
+    #[test]
+    fn an_update_keeps_hidden_files_with_the_deleted_ones_last() {
+        let [read, kept] = update(&[
+            ("w", None, false),
+            ("w/sub", None, false),
+            ("w/sub/open", None, true),
+            ("w/gone", None, true),
+        ]);
+        assert_eq!(read, ["w", "w/gone"]);
+        assert_eq!(kept, ["w", "w/sub", "w/gone", "w/sub/open"]);
+    }
+
+    #[test]
+    fn an_entry_with_a_hard_link_into_a_mount_is_kept_whole() {
+        let [read, kept] = update(&[
+            ("w", None, false),
+            ("w/a", None, false),
+            ("w/sub", None, false),
+            ("w/sub/b", Some("w/a"), false),
+        ]);
+        assert_eq!((read.len(), kept.len()), (0, 4));
+    }
 }
