@@ -1,5 +1,6 @@
 //! Keeps saves and restores away from the mounts below a temporary directory that can wait for a server, such as those of NFS and FUSE.
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
@@ -82,14 +83,11 @@ impl HiddenFiles {
                 let path = entry.path_of(name);
                 !self.mounts.iter().any(|mount| path.as_path().starts_with(mount.as_path()))
             };
-            // A file with names on both sides can only be kept as one.
-            let is_on_one_side = |item: &TemporaryItem| {
-                item.original.iter().all(|other| is_visible(other) == is_visible(&item.path))
-            };
-            let (visible, hidden): (Vec<_>, _) =
-                entry.items.iter().cloned().partition(|item| is_visible(&item.path));
+            let mut items = entry.items.clone();
+            split_links(&mut items, is_visible);
+            let (visible, hidden): (Vec<_>, _) = items.into_iter().partition(|item| is_visible(&item.path));
             let exists = tree.origin.is_this_boot() || tree.existed_temporary.contains(&entry.path);
-            if exists && !visible.is_empty() && entry.items.iter().all(is_on_one_side) {
+            if exists && !visible.is_empty() {
                 tree.temporary.push(TemporaryEntry { path: entry.path.clone(), items: visible, ..*entry });
                 entry.items = hidden;
             }
@@ -106,6 +104,23 @@ impl HiddenFiles {
             entry.items.append(&mut hidden.items);
             entry.items.sort_by_key(|item| item.is_deleted);
             entry.lacks_listed_files = true;
+        }
+    }
+}
+
+/// Gives each side its own copy of a file with visible and hidden names, because only the visible one is read again.
+fn split_links(items: &mut [TemporaryItem], is_visible: impl Fn(&SavedPath) -> bool) {
+    let mut copies: BTreeMap<SavedPath, SavedPath> = BTreeMap::new();
+    for index in 0..items.len() {
+        let path = items[index].path.clone();
+        let Some(original) = items[index].original.take_if(|it| is_visible(it) != is_visible(&path)) else {
+            continue;
+        };
+        if let Some(copy) = copies.get(&original) {
+            items[index].original = Some(copy.clone());
+        } else if let Some(source) = items.iter().find(|item| item.path == original) {
+            items[index].content = source.content.clone();
+            copies.insert(original, path);
         }
     }
 }
@@ -142,6 +157,15 @@ mod tests {
     use super::*;
     use crate::description::Origin;
 
+    /// Each file's own content is its path.
+    fn describe(item: &TemporaryItem) -> String {
+        match (&item.original, String::from_utf8_lossy(&item.content)) {
+            (Some(original), _) => format!("{} is {original}", item.path),
+            (None, content) if content == item.path.to_string() => content.into(),
+            (None, content) => format!("{} has {content}", item.path),
+        }
+    }
+
     /// Updates the entry `/tmp/w`, whose `sub` is hidden, and returns the items that are read again and those of the update.
     fn update(items: &[(&str, Option<&str>, bool)]) -> [Vec<String>; 2] {
         let saved = |name: &str| SavedPath::from(PathBuf::from(name));
@@ -155,7 +179,7 @@ mod tests {
             mode: 0,
             group: None,
             modified: (0, 0),
-            content: Vec::new(),
+            content: if original.is_none() { path.into() } else { Vec::new() },
         };
         let entry = TemporaryEntry {
             items: items.iter().map(item).collect(),
@@ -164,9 +188,8 @@ mod tests {
         let mut hidden = HiddenFiles { mounts: vec![saved("/tmp/w/sub")], entries: vec![entry] };
         let origin = Origin { boot_id: machine::procfs::boot_id(), ..Origin::default() };
         let mut tree = Description { origin, ..Description::default() };
-        let names = |tree: &Description| {
-            tree.temporary.iter().flat_map(|entry| &entry.items).map(|item| item.path.to_string()).collect()
-        };
+        let names =
+            |tree: &Description| tree.temporary.iter().flat_map(|entry| &entry.items).map(describe).collect();
         hidden.return_visible_items(&mut tree);
         let read = names(&tree);
         hidden.add_to(&mut tree.temporary);
@@ -187,13 +210,12 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_with_a_hard_link_into_a_mount_is_kept_whole() {
-        let [read, kept] = update(&[
-            ("w", None, false),
-            ("w/a", None, false),
-            ("w/sub", None, false),
-            ("w/sub/b", Some("w/a"), false),
-        ]);
-        assert_eq!((read.len(), kept.len()), (0, 4));
+    fn a_hard_link_into_a_mount_gets_a_copy() {
+        let links = [("w/sub/b", Some("w/a"), false), ("w/sub/c", Some("w/a"), false)];
+        let [read, kept] = update(
+            &[&[("w", None, false), ("w/a", None, false), ("w/sub", None, false)][..], &links].concat(),
+        );
+        assert_eq!(read, ["w", "w/a"]);
+        assert_eq!(kept, ["w", "w/a", "w/sub", "w/sub/b has w/a", "w/sub/c is w/sub/b"]);
     }
 }
