@@ -117,9 +117,10 @@ pub fn write_update(
         read_as_user(checkpoint, output, existed, user)?;
     output.set_len(0)?;
     hidden.return_visible_items(&mut tree);
-    let mut entries = update::read_again(&tree)?;
+    let (mut entries, has_older_files) = update::read_again(&tree)?;
     entries.extend(later::list(&tree, &entries, &TEMPORARY_DIRECTORIES.map(Path::new), search_deadline));
-    let writers = Writers::of(&entries);
+    let mut writers = Writers::of(&entries);
+    writers.have_unsaved_changes = has_older_files || !hidden.entries.is_empty();
     hidden.add_to(&mut entries);
     if !update::are_same(&entries, &tree.temporary) {
         file::finish(output, 0, &file::encode(&entries).ok_or(io::ErrorKind::FileTooLarge)?)?;

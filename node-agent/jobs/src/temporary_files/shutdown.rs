@@ -58,6 +58,14 @@ fn save_for_user(uid: u32, tasks: &[Suspended], programs: &[Program], launcher: 
             Err(error) => warn(&task.record, "cannot save its temporary files again", &error),
         }
     }
+    // The older files can come back for all of the user's jobs.
+    if let Some((task, _)) = saved.iter().find(|(_, writers)| writers.have_unsaved_changes) {
+        tracing::warn!(
+            "{}: some temporary files are too large or hidden, and keep their older state",
+            task.record.dir().display()
+        );
+        return false;
+    }
     let can_write = |program: &&Program| saved.iter().any(|(_, writers)| program.is_among(writers, uid));
     if let Some(Program { process, .. }) = programs.iter().find(can_write) {
         let (pid, name, owner) = (process.pid, &process.comm, process.uids[1]);

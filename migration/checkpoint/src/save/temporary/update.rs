@@ -16,8 +16,8 @@ use super::is_incomplete;
 use crate::description::{Description, Guess, TemporaryEntry, TemporaryItem};
 use crate::restore::{may_be_cleaned, undo_reboot};
 
-/// Returns the tree's entries as a resumption would find them now.
-pub(in crate::save) fn read_again(tree: &Description) -> io::Result<Vec<TemporaryEntry>> {
+/// Returns the tree's entries as a resumption would find them now, and whether one has had to keep its older files.
+pub(in crate::save) fn read_again(tree: &Description) -> io::Result<(Vec<TemporaryEntry>, bool)> {
     // Only a restore can tell the files that a reboot has deleted from those that another program has.
     let existed = if tree.origin.is_this_boot() { None } else { Some(undo_reboot(tree)?.0) };
     let is_kept = |entry: &TemporaryEntry| existed.as_ref().is_some_and(|paths| !paths.contains(&entry.path));
@@ -26,6 +26,7 @@ pub(in crate::save) fn read_again(tree: &Description) -> io::Result<Vec<Temporar
         budget: Budget::default(),
         deleted_budget: Budget::default(),
         linked: LinkedFiles::new(),
+        has_older_files: false,
     };
     // An entry that has grown must not take the room of another.
     tree.temporary.iter().for_each(|entry| update.budget.take(present_items(entry)));
@@ -35,7 +36,7 @@ pub(in crate::save) fn read_again(tree: &Description) -> io::Result<Vec<Temporar
         .filter_map(|entry| if is_kept(entry) { Some(entry.clone()) } else { update.of(entry) })
         .collect();
     connect_twins(&mut entries, update.linked);
-    Ok(entries)
+    Ok((entries, update.has_older_files))
 }
 
 /// A directory that has been created again lists its files in another order.
@@ -51,6 +52,7 @@ struct Update<'a> {
     budget: Budget,
     deleted_budget: Budget,
     linked: LinkedFiles,
+    has_older_files: bool,
 }
 
 impl Update<'_> {
@@ -159,6 +161,7 @@ impl Update<'_> {
             return with_items(saved, Vec::new());
         }
         // The restore asks before the tree gets these older files.
+        self.has_older_files = true;
         let items = saved.items.iter().filter(|item| open(item).is_some());
         let items = items.map(|item| TemporaryItem { is_deleted: false, ..item.clone() }).collect();
         TemporaryEntry { lacks_listed_files: true, ..with_items(saved, items) }
@@ -222,7 +225,7 @@ mod tests {
         ["link", "file", "gone"].into_iter().for_each(|name| fs::remove_dir_all(path(name)).unwrap());
         std::os::unix::fs::symlink(root.path(), path("link")).unwrap();
         fs::write(path("file"), "").unwrap();
-        assert_eq!(deleted(&read_again(&tree).unwrap()[0]), ["work/gone", "work/gone/lock"]);
+        assert_eq!(deleted(&read_again(&tree).unwrap().0[0]), ["work/gone", "work/gone/lock"]);
     }
 
     #[test]
@@ -246,7 +249,7 @@ mod tests {
                 tree.temporary[0].is_named = guess.is_none();
                 change(&root.path().join("work/file"));
                 for is_same in [is_same, true] {
-                    let found = read_again(&tree).unwrap();
+                    let found = read_again(&tree).unwrap().0;
                     assert_eq!(are_same(&found, &tree.temporary), is_same, "{guess:?} {index}");
                     tree.temporary = found;
                 }
@@ -278,7 +281,7 @@ mod tests {
         fs::rename(path("next"), path("in")).unwrap();
         fs::write(path("in/done"), "").unwrap();
         fs::set_permissions(path("kept"), fs::Permissions::from_mode(0o700)).unwrap();
-        let items = read_again(&tree).unwrap().remove(0).items;
+        let items = read_again(&tree).unwrap().0.remove(0).items;
         let mut files: Vec<_> =
             items.iter().filter(|it| !it.is_directory()).map(|it| it.path.to_string()).collect();
         files.sort();
@@ -299,10 +302,10 @@ mod tests {
         let mut tree = suspended(root.path());
         (tree.temporary[0].guess, tree.temporary[0].is_named) = (Some(Guess::Unlikely), false);
         fs::remove_file(&path).unwrap();
-        tree.temporary = read_again(&tree).unwrap();
+        tree.temporary = read_again(&tree).unwrap().0;
         assert_eq!(deleted(&tree.temporary[0]), ["work"]);
         fs::write(&path, "new").unwrap();
-        let item = read_again(&tree).unwrap().remove(0).items.remove(0);
+        let item = read_again(&tree).unwrap().0.remove(0).items.remove(0);
         assert_eq!((item.is_deleted, item.content), (false, b"new".to_vec()));
     }
 
@@ -311,7 +314,7 @@ mod tests {
         let (root, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         fs::write(root.path().join("work"), "result").unwrap();
         let (tree, paths) = (suspended(root.path()), [root.path().join("done"), other.path().join("new")]);
-        let list = || later::list(&tree, &read_again(&tree).unwrap(), &[root.path(), other.path()], soon());
+        let list = || later::list(&tree, &read_again(&tree).unwrap().0, &[root.path(), other.path()], soon());
         fs::write(&paths[1], "").unwrap();
         assert_eq!(list(), []);
         fs::rename(root.path().join("work"), &paths[0]).unwrap();
@@ -326,7 +329,7 @@ mod tests {
         let mut tree = suspended(root.path());
         tree.temporary[0].items.clear();
         tree.origin.unix_ms = machine::clock::unix_ms();
-        let list = || later::list(&tree, &read_again(&tree).unwrap(), &[root.path()], soon()).len();
+        let list = || later::list(&tree, &read_again(&tree).unwrap().0, &[root.path()], soon()).len();
         assert_eq!(list(), 0);
         fs::rename(root.path().join("work"), root.path().join("done")).unwrap();
         assert_eq!(list(), 1);
@@ -367,6 +370,15 @@ mod tests {
     }
 
     #[test]
+    fn an_update_says_whether_it_keeps_older_files() {
+        let root = tempfile::tempdir().unwrap();
+        let file = fs::File::create(root.path().join("work")).unwrap();
+        let tree = suspended(root.path());
+        let has_older_files = |bytes| file.set_len(bytes).and_then(|()| read_again(&tree)).unwrap().1;
+        assert_eq!([1, 40 << 20].map(has_older_files), [false, true]);
+    }
+
+    #[test]
     fn deleted_files_do_not_pile_up() {
         let root = tempfile::tempdir().unwrap();
         let path = |number: u8| root.path().join(format!("work/{number}"));
@@ -375,7 +387,7 @@ mod tests {
         let mut tree = suspended(root.path());
         for (number, lacks_files) in [(0, false), (1, true), (2, true)] {
             fs::rename(path(number), path(number + 1)).unwrap();
-            tree.temporary = read_again(&tree).unwrap();
+            tree.temporary = read_again(&tree).unwrap().0;
             let entry = &tree.temporary[0];
             assert_eq!((entry.items.len(), entry.lacks_listed_files), (3, lacks_files));
             assert_eq!(deleted(entry), [format!("work/{number}")]);

@@ -14,6 +14,8 @@ use crate::description::TemporaryEntry;
 pub struct Writers {
     /// Whether there are any files, which their owner can always change.
     pub include_owner: bool,
+    /// Whether they may have changed files that could not be read again.
+    pub have_unsaved_changes: bool,
     include_all: bool,
     groups: BTreeSet<u32>,
 }
