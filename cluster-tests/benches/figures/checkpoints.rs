@@ -97,9 +97,11 @@ impl Cost {
         start_cold()?;
         // The program reports the pause as soon as it runs.
         let (restore_ms, restorer_bytes) =
-            watch(&mut command(&["restore", "/disk/file"])?, |restoring| match restoring.has_exited()? {
-                true => Err(restoring.stderr_so_far().into()),
-                false => Ok(!restoring.output_so_far().is_empty()),
+            watch(&mut command(&["restore", "--stdin", "/disk/file"])?, |restoring| {
+                match restoring.has_exited()? {
+                    true => Err(restoring.stderr_so_far().into()),
+                    false => Ok(!restoring.output_so_far().is_empty()),
+                }
             })?;
         timed("rm /disk/file; while pgrep -x ticks; do sleep 0.1; done")?;
         self.save.push(save_ms);

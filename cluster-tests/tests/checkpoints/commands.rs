@@ -92,9 +92,13 @@ pub(super) fn restores() {
 fn state_is_kept(shell: &Shell<'_>) {
     shell.write("state.py", include_str!("../../programs/checkpoints/state.py"));
     shell.write("line", "typed\n");
+    let stop_with_open_input = |mut running: RunningProgram, file: &str| {
+        let _input = running.stdin();
+        stop(shell, running, file);
+    };
     let original = shell.start("python3 state.py");
     let pid = shell.pid("state");
-    stop(shell, original, "saved");
+    stop_with_open_input(original, "saved");
     let check = |restored: RunningProgram| {
         shell.run(&format!("kill -USR1 {}", restored.pid()));
         let finished = restored.finish(wait_timeout()).unwrap();
@@ -105,7 +109,7 @@ fn state_is_kept(shell: &Shell<'_>) {
 
     take_pid(shell, pid);
     assert!(check(restore(shell, "saved <line")).contains("PID namespace of its own"));
-    stop(shell, restore(shell, "saved"), "again");
+    stop_with_open_input(restore(shell, "saved"), "again");
     check(restore(shell, "again <line"));
 }
 
@@ -204,14 +208,16 @@ pub(super) fn take_pid(shell: &Shell<'_>, pid: u32) {
     });
 }
 
-pub(super) fn stop(shell: &Shell<'_>, running: RunningProgram, file: &str) {
+/// Ends a program's input, unless the caller has taken that pipe. Then saves and kills the program.
+pub(super) fn stop(shell: &Shell<'_>, mut running: RunningProgram, file: &str) {
+    drop(running.stdin());
     shell.run(&format!("homing checkpoint --stop {} {file}", running.pid()));
     assert_ne!(running.finish(wait_timeout()).unwrap().code, 0);
 }
 
 /// Starts a restore, and waits until the command stands in for its program.
 pub(super) fn restore(shell: &Shell<'_>, arguments: &str) -> RunningProgram {
-    wait_until_restored(shell, shell.start(&format!("homing restore {arguments}")))
+    wait_until_restored(shell, shell.start(&format!("homing restore --stdin {arguments}")))
 }
 
 pub(super) fn wait_until_restored(shell: &Shell<'_>, mut restoring: RunningProgram) -> RunningProgram {

@@ -41,7 +41,7 @@ fn roots_landlock_in_a_pid_namespace(shell: &Shell<'_>) {
     run_as(User::Root, shell, &format!("homing checkpoint --stop {pid} saved"));
     original.finish(wait_timeout()).unwrap();
     take_pid(shell, pid);
-    let restored = wait_until_restored(shell, shell.start_as(User::Root, "homing restore saved"));
+    let restored = wait_until_restored(shell, shell.start_as(User::Root, "homing restore --stdin saved"));
     assert!(restored.stderr_so_far().contains("PID namespace of its own"));
     let line = format!("homing checkpoint {} again", restored.pid());
     run_as(User::Root, shell, &line);

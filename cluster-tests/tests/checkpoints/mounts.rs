@@ -55,13 +55,13 @@ pub(super) fn of_a_session() {
     succeeded(&saving.finish(wait_timeout()).unwrap());
     original.finish(wait_timeout()).unwrap();
 
-    let restored = wait_until_restored(&shell, inside("homing restore saved"));
+    let restored = wait_until_restored(&shell, inside("homing restore --stdin saved"));
     assert_eq!(with_marker(&shell), [holder, pid, worker, restored.pid()]);
     // A second copy finds the PIDs taken, and gets a namespace with its own `/proc`.
     shell.run(&format!("kill -KILL {}", restored.pid()));
     wait_until(&lab, "the tree's end", || with_marker(&shell) == [holder]);
     take_pid(&shell, pid);
-    let isolated = wait_until_restored(&shell, inside("homing restore saved"));
+    let isolated = wait_until_restored(&shell, inside("homing restore --stdin saved"));
     assert!(isolated.stderr_so_far().contains("PID namespace of its own"));
     assert_eq!(shell.finish(isolated), "private\nfile");
     shell.finish(session);

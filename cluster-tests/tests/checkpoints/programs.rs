@@ -66,7 +66,7 @@ impl RealProgram {
             (running.finish(wait_timeout()).unwrap().code, String::from_utf8_lossy(&saved.stderr));
         match saved.code {
             0 => {
-                let restored = attempt(shell, "homing restore saved");
+                let restored = attempt(shell, "homing restore --stdin saved");
                 print!("{}", String::from_utf8_lossy(&restored.stderr));
                 Some(restored.code)
             }

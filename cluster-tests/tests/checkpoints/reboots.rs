@@ -95,7 +95,7 @@ pub(crate) fn into_a_new_kernel() {
     let shell = Shell::on_disk(&lab, "clocks");
     shell.stop();
     let expected = "6.1 kept\n6.12 kept";
-    assert_eq!(shell.run("homing restore saved"), expected);
+    assert_eq!(shell.run("homing restore --stdin saved"), expected);
     assert_eq!((shell.wait(&id), shell.run(&format!("homing logs {id}"))), (0, expected.into()));
 }
 

@@ -20,10 +20,12 @@ use crate::listing::Listing;
 
 mod check;
 mod origin;
+mod tuning;
 
 pub use check::InvalidDescription;
 pub(crate) use check::TIMER_ID_MAX;
 pub use origin::{Boot, Origin};
+pub(crate) use tuning::{Groups, Mask, MemoryPolicy, ProcessTuning, ThreadTuning};
 
 /// A saved process tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +37,10 @@ pub struct Description {
     pub(crate) vdso: vdso::Image,
     /// The programs' clocks when they were frozen.
     pub(crate) clocks: Clocks,
+    /// Whether standard input came from another program or a file that is not saved, so that a restore needs the rest of it.
+    /// Format 1 does not record that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_input: bool,
     /// The processes. The first is the program, and parents precede their children.
     pub processes: Vec<Process>,
     /// The files that are open, mapped or executed.
@@ -123,6 +129,8 @@ pub(crate) struct ProcessSettings {
     pub(crate) timers: Vec<Timer>,
     /// In the order of the image's threads.
     pub(crate) threads: Vec<ThreadSettings>,
+    #[serde(default, skip_serializing_if = "tuning::is_unset")]
+    pub(crate) tuning: ProcessTuning,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,6 +139,8 @@ pub(crate) struct ThreadSettings {
     pub(crate) name: Vec<u8>,
     pub(crate) nice: i32,
     pub(crate) no_new_privs: bool,
+    #[serde(default, skip_serializing_if = "tuning::is_unset")]
+    pub(crate) tuning: ThreadTuning,
 }
 
 /// A timer of timer_create(2).
@@ -527,6 +537,13 @@ impl Description {
             }
         };
         self.areas.iter().filter(is_in_memory).map(Area::bytes).sum()
+    }
+
+    /// Returns the groups of the program that a restore by this process would not give it, as the words after "it has".
+    #[must_use]
+    pub fn missing_groups(&self) -> Option<String> {
+        let saved = self.processes.first()?.running()?.settings.tuning.groups.as_ref()?;
+        saved.missing_in(&Groups::own().ok().filter(|_| self.origin.uid != 0)?)
     }
 
     pub(crate) fn is_format_1(&self) -> bool {

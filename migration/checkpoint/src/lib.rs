@@ -11,6 +11,7 @@
 
 pub mod caller;
 mod content;
+mod controls;
 pub mod description;
 pub mod file;
 mod fingerprint;

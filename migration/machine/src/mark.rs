@@ -27,7 +27,12 @@ impl RunMark {
     /// Reads the mark of a process, if it has one. `prlimit` would need `CAP_SYS_RESOURCE`.
     #[must_use]
     pub fn read(pid: u32) -> Option<RunMark> {
-        let soft = procfs::resource_limit(pid, Resource::Locks)?.current?;
+        RunMark::from_limit(procfs::resource_limit(pid, Resource::Locks)?.current?)
+    }
+
+    /// Returns the mark that a soft `RLIMIT_LOCKS` is, unless it is a limit that a user has set.
+    #[must_use]
+    pub fn from_limit(soft: u64) -> Option<RunMark> {
         (soft & !(MARK_RLIMIT_BASE - 1) == MARK_RLIMIT_BASE).then_some(RunMark(soft))
     }
 

@@ -11,6 +11,7 @@ use migration::vdso;
 use super::RestoreError;
 use super::files::Files;
 use super::process::EmptyProcess;
+use super::tuning::Tuner;
 use crate::description::{FileMapping, RunningProcess};
 
 /// Returns the address of this kernel's vDSO in the process.
@@ -19,6 +20,7 @@ pub(super) fn map(
     saved: &RunningProcess,
     old_vdso: &vdso::Image,
     files: &Files<'_>,
+    tuner: &mut Tuner,
 ) -> Result<u64, RestoreError> {
     let (layout, restorer, mut batch) = (&saved.image.layout, &mut process.leader, SyscallBatch::default());
     let maps = procfs::maps(process.pid)?;
@@ -43,11 +45,20 @@ pub(super) fn map(
         }
     }
     let mut batch = SyscallBatch::default();
-    layout
-        .vmas
-        .iter()
-        .filter(|vma| !with_files.contains(&vma.start))
-        .for_each(|vma| map_anonymous(&mut batch, vma));
+    for vma in layout.vmas.iter().filter(|vma| !with_files.contains(&vma.start)) {
+        if saved.settings.tuning.droppable.binary_search(&vma.start).is_ok() {
+            let flags = libc::MAP_DROPPABLE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
+            let args = [vma.start, vma.len(), vma.protection.into(), flags.unsigned_abs().into(), u64::MAX];
+            // This fails before Linux 6.11.
+            let is_mapped = restorer.remote.call(libc::SYS_mmap, args)?.is_ok();
+            tuner.note("MAP_DROPPABLE", is_mapped);
+            if is_mapped {
+                apply_madvise(&mut batch, vma);
+                continue;
+            }
+        }
+        map_anonymous(&mut batch, vma);
+    }
     batch.run(&mut restorer.remote)?;
     for ((file, may_write), mappings) in by_file {
         let fd = process.receive(files.open(file, if may_write { libc::O_RDWR } else { libc::O_RDONLY })?)?;
@@ -65,5 +76,6 @@ pub(super) fn map(
         batch.push_required("closing a mapped file", libc::SYS_close, [fd]);
         batch.run(&mut process.leader.remote)?;
     }
+    tuner.bind_ranges(&mut process.leader, &saved.settings.tuning)?;
     Ok(own_vdso)
 }

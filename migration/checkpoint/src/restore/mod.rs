@@ -29,6 +29,7 @@ use doubts::Obstacle;
 use files::Files;
 use open_files::OpenFiles;
 use process::EmptyProcess;
+use tuning::{Tuner, with_group_of};
 
 mod doubts;
 mod files;
@@ -38,6 +39,7 @@ mod open_files;
 mod process;
 mod settings;
 mod temporary;
+mod tuning;
 
 pub use doubts::GuessedFiles;
 pub use files::{FileState, GrownOutput};
@@ -137,6 +139,10 @@ pub struct Restored<'a> {
     pub pids: Vec<u32>,
     /// An ID that was in use, because of which the tree has a PID namespace and cannot migrate.
     pub taken_id: Option<u32>,
+    /// The names of the settings that the user may not set, or that this machine lacks.
+    pub lost_settings: Vec<&'static str>,
+    /// The processes that get the mark of the run.
+    marked: Vec<LocalPid>,
     files: Files<'a>,
     /// The threads of each process, the leader first.
     processes: Vec<Vec<Stopped>>,
@@ -188,14 +194,15 @@ impl<'a> Restorer<'a> {
         let mut stores = files.create_unlinked()?;
         let (plan, executables) = Plan::for_tree(tree).ok_or(io::Error::from(io::ErrorKind::InvalidData))?;
         let (sender, skeleton) = request_skeleton(link, &plan, &executables, &files)?;
-        let mut processes = Vec::new();
+        let (mut processes, mut marked, mut tuner) = (Vec::new(), Vec::new(), Tuner::default());
         for (index, (saved, pid)) in tree.processes.iter().zip(&skeleton.pids).enumerate() {
             let pid = LocalPid::new(*pid);
             let mut process = EmptyProcess::seize(pid, plan.reserved_region, &sender, &waiter)?;
             match &saved.life {
                 Life::Zombie(status) => process.exit_with(*status)?,
                 Life::Running(running) => {
-                    let vdso = memory::map(&mut process, running, &tree.vdso, &files)?;
+                    let vdso = memory::map(&mut process, running, &tree.vdso, &files, &mut tuner)?;
+                    marked.extend((!settings::has_own_lock_limit(&running.settings)).then_some(pid));
                     stores.insert(AreaOwner::Process(index), Store::Process(pid, process.memory()?));
                     processes.push((process, running, saved.position, vdso));
                 }
@@ -209,13 +216,15 @@ impl<'a> Restorer<'a> {
         for (mut process, running, position, vdso) in processes {
             open_files.install(&mut process, &running.descriptors)?;
             let cwd = format!("/proc/{}/cwd", process.pid);
-            threads.push(process.finish(running, position.parent.is_some(), vdso)?);
+            threads.push(process.finish(running, position.parent.is_some(), vdso, &mut tuner)?);
             files.verify_directory(running.settings.directory.as_path(), cwd.as_ref())?;
         }
         Ok(Restored {
             program,
             pids: skeleton.pids,
             taken_id: skeleton.taken_id.map(HomePid::get),
+            lost_settings: tuner.lost.into_iter().collect(),
+            marked,
             files,
             processes: threads,
         })
@@ -228,9 +237,9 @@ impl Restored<'_> {
     /// # Errors
     /// Fails if a file cannot be truncated, or a process has been killed.
     pub fn resume(self, mark: Option<RunMark>) -> Result<(), RestoreError> {
-        for leader in self.processes.iter().filter_map(|threads| threads.first()) {
+        for pid in self.marked {
             // Without the mark, the processes are still found through their parents.
-            let _ = mark.map(|mark| mark.mark_process(leader.tid()));
+            let _ = mark.map(|mark| with_group_of(pid, || mark.mark_process(pid)));
         }
         self.files.truncate_grown()?;
         let threads: Vec<Stopped> = self.processes.into_iter().rev().flatten().collect();

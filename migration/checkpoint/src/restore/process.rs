@@ -23,6 +23,7 @@ use migration::travel::image::ProcessImage;
 use migration::travel::image::{RemainingTimeout, ThreadImage};
 use rustix::process::{Resource, Rlimit};
 
+use super::tuning::{Tuner, with_group_of};
 use super::{RestoreError, settings, when_traceable};
 use crate::description::RunningProcess;
 use crate::link::Link;
@@ -126,6 +127,7 @@ impl<'a> EmptyProcess<'a> {
         saved: &RunningProcess,
         has_parent: bool,
         vdso: u64,
+        tuner: &mut Tuner,
     ) -> Result<Vec<Stopped>, RestoreError> {
         let EmptyProcess { pid, mut leader, mut threads, waiter, .. } = self;
         let (image, region) = (&with_vdso_address(&saved.image, vdso), leader.reserved_region);
@@ -138,6 +140,7 @@ impl<'a> EmptyProcess<'a> {
         leader.remote.call_checked("resetting SIGCHLD", libc::SYS_rt_sigaction, args)?;
         leader.restore_process(image, None, 0)?;
         settings::restore_process(&mut leader, &saved.settings, has_parent)?;
+        tuner.tune_process((pid, &mut leader), &saved.settings.tuning)?;
         let (mut leader, mut restored) = (Some(leader), Vec::new());
         for (thread, own) in image.threads.iter().zip(&saved.settings.threads) {
             let mut restorer = match leader.take() {
@@ -149,13 +152,17 @@ impl<'a> EmptyProcess<'a> {
                 )?,
             };
             settings::restore_thread(&mut restorer, own, saved.settings.personality)?;
+            tuner.tune_thread(&mut restorer, (&saved.settings.tuning, &own.tuning), has_parent)?;
             restorer.restore_thread(image.pid, thread)?;
             let thread = continue_sleep(&mut restorer, thread)?;
             restored.push(finish_thread_restore(restorer, &thread)?.0);
         }
         let leader = unmap_reserved_region(image, restored.remove(0), region, waiter)?;
         restored.insert(0, leader);
-        settings::restore_limits(pid, &saved.settings)?;
+        with_group_of(pid, || settings::restore_limits(pid, &saved.settings))?;
+        for (task, own) in restored.iter().zip(&saved.settings.threads) {
+            tuner.schedule(task.tid(), &own.tuning)?;
+        }
         Ok(restored)
     }
 }

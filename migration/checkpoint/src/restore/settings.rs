@@ -3,6 +3,7 @@
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 
+use machine::mark::RunMark;
 use machine::pid::LocalPid;
 use machine::procfs::RESOURCES;
 use machine::sys::confine;
@@ -85,7 +86,11 @@ pub(super) fn restore_thread(
         libc::SYS_prctl,
         [libc::PR_SET_NAME as u64, thread.reserved_region.scratch_address()],
     );
-    batch.push_required("setting the personality", libc::SYS_personality, [personality.into()]);
+    batch.push_required(
+        "setting the personality",
+        libc::SYS_personality,
+        [saved.tuning.personality.unwrap_or(personality).into()],
+    );
     // The thread keeps the restorer's nice value if the saved one is a privilege.
     batch.push_optional(
         libc::SYS_setpriority,
@@ -97,14 +102,21 @@ pub(super) fn restore_thread(
     Ok(batch.run(&mut thread.remote)?)
 }
 
-/// Restores the limits as far as the restorer's hard limits allow. The one that marks a run is left alone.
+/// Restores the limits as far as the restorer's hard limits allow. The mark of a run is left alone.
 pub(super) fn restore_limits(pid: LocalPid, saved: &ProcessSettings) -> io::Result<()> {
     for ((resource, _), &(current, maximum)) in RESOURCES.into_iter().zip(&saved.limits) {
-        if resource != Resource::Locks {
+        if resource != Resource::Locks || has_own_lock_limit(saved) {
             confine::set_limit_within_hard(Some(pid), resource, Rlimit { current, maximum })?;
         }
     }
     Ok(())
+}
+
+/// Returns whether the process has set `ulimit -x`, which then cannot hold the mark of its run.
+pub(super) fn has_own_lock_limit(saved: &ProcessSettings) -> bool {
+    RESOURCES.iter().zip(&saved.limits).any(|((resource, _), (soft, _))| {
+        *resource == Resource::Locks && soft.is_some_and(|soft| RunMark::from_limit(soft).is_none())
+    })
 }
 
 const SIGEVENT_BYTES: u64 = 64;

@@ -145,6 +145,9 @@ impl<'a> DescriptorTables<'a> {
                 && let Some(number) = self.job_stream(opened).or_else(stream)
             {
                 *object = Ok(Object::Stream(number));
+                // The user of a terminal sees what the program asks for, so another terminal can take its place.
+                description.needs_input |=
+                    number == 0 && opened.reads() && !opened.metadata.file_type().is_char_device();
             }
         }
         for (opened, object) in self.opened.iter().zip(objects) {

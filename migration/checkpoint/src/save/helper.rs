@@ -237,6 +237,7 @@ fn commit(
         processes: description.processes.len(),
         bytes,
         replaced_streams: [0, 1, 2].map(is_replaced),
+        needs_input: description.needs_input,
         lacks_temporary_files: description.unsaved_temporary_files().next().is_some(),
     };
     link.send(&Report::Saved(summary), None)?;

@@ -21,7 +21,7 @@ use super::outsiders::Outsiders;
 use super::semaphores::SemaphoreSets;
 use super::temporary::History;
 use super::tree::{FrozenTree, Member};
-use super::{Order, SaveError, memory, process};
+use super::{Order, SaveError, credentials, memory, process};
 use crate::THREADS_MAX;
 use crate::caller::Mounts;
 use crate::content::{Store, Stores};
@@ -50,6 +50,7 @@ pub(super) fn inspect(
         tree.members.iter().map(|one| one.pid).filter(|pid| tree.frozen.contains_key(pid)).collect();
     for pid in &live {
         check_process(*pid, order.program, mounts).map_err(|error| error.in_process(*pid))?;
+        credentials::check(*pid, order, user).map_err(|error| error.in_process(*pid))?;
     }
     if tree.frozen.values().map(|process| process.threads.len()).sum::<usize>() + tree.members.len()
         > THREADS_MAX
@@ -69,7 +70,7 @@ pub(super) fn inspect(
                 let mut capture = || {
                     let (layout, mappings, droppable) = memory::read_layout(pid, &mut files)?;
                     let executable = files.add_executable(pid)?;
-                    let (mut image, settings) = process::capture(
+                    let (mut image, mut settings) = process::capture(
                         frozen,
                         layout,
                         files.add_working_directory(pid)?,
@@ -77,6 +78,7 @@ pub(super) fn inspect(
                         waiter,
                     )?;
                     let ranges = memory::private_pages(pid, &mut image.layout, &mappings, &droppable)?;
+                    settings.tuning.droppable = droppable;
                     description.areas.push(Area { owner: AreaOwner::Process(index), ranges });
                     let descriptors = descriptors.remove(&pid).unwrap_or_default();
                     Ok(RunningProcess { image, executable, mappings, descriptors, settings })

@@ -28,6 +28,7 @@ use crate::content::Progress;
 use crate::link::Link;
 
 mod channels;
+mod credentials;
 mod descriptors;
 mod disks;
 mod files;
@@ -43,6 +44,7 @@ mod temporary;
 
 pub use temporary::is_read_since;
 mod tree;
+mod tuning;
 
 /// A request to a helper to save a tree.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -93,6 +95,9 @@ pub struct Summary {
     pub bytes: u64,
     /// For each standard stream, whether a restore replaces it.
     pub replaced_streams: [bool; 3],
+    /// Whether a restore needs the rest of the standard input.
+    #[serde(default)]
+    pub needs_input: bool,
     /// Whether a restore needs temporary files that the checkpoint lacks.
     #[serde(default)]
     pub lacks_temporary_files: bool,

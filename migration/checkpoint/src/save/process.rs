@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs::{self, RESOURCES, ResourceLimits};
-use machine::sys::ptrace::{RESTART_BLOCK, SignalQueue};
+use machine::sys::ptrace::{self, RESTART_BLOCK, SignalQueue};
 use machine::sys::signal::bit;
 use migration::cpu;
 use migration::leave::capture::{self, InjectionMethod, read_pending_signals};
@@ -23,7 +23,7 @@ use migration::vdso::Vdso;
 
 use super::semaphores::SemaphoreSets;
 use super::tree::inner_id;
-use super::{SaveError, sandbox};
+use super::{SaveError, sandbox, tuning};
 use crate::description::{ProcessSettings, SavedPath, TIMER_ID_MAX, ThreadSettings, Timer};
 
 /// Returns the image, with the IDs that the process sees itself, and the settings. The process is left unchanged.
@@ -40,12 +40,16 @@ pub(super) fn capture(
     let inner_tids: Result<HashMap<u32, u32>, _> =
         frozen.threads.iter().map(|thread| inner(thread.task.tid())).collect();
     let inner_tids = inner_tids.map_err(io::Error::from)?;
+    if frozen.threads.iter().any(|thread| ptrace::has_syscall_dispatch(thread.task.tid())) {
+        return Err(SaveError::obstacle("it intercepts its own system calls (PR_SET_SYSCALL_USER_DISPATCH)"));
+    }
     check_stop_points(frozen, &memory)?;
     let mut settings = ProcessSettings { directory, ..read_settings(frozen, &inner_tids)? };
     let area = RecoveryArea::find_unused(frozen)?;
     let mut image = capture::capture(frozen, layout, InjectionMethod::Recoverable(&area), waiter)?;
     let sandbox = sandbox::find_obstacle(frozen, &settings.threads, &area, waiter)?;
     let semaphore = semaphores.find_obstacle(frozen, &memory, &area, waiter)?;
+    tuning::read(frozen, &image.layout, &mut settings, (&area, waiter))?;
     let pending = |frozen: &FrozenProcess| -> Vec<u64> {
         frozen
             .threads
@@ -129,7 +133,8 @@ fn read_thread(pid: LocalPid, tid: LocalPid) -> io::Result<ThreadSettings> {
     let mut name = procfs::read_bytes(format!("/proc/{task}/comm"))?;
     name.pop();
     let nice = rustix::process::getpriority_process(Some(tid.to_rustix()))?;
-    Ok(ThreadSettings { name, nice, no_new_privs: procfs::status_value(&task, "NoNewPrivs")? != "0" })
+    let no_new_privs = procfs::status_value(&task, "NoNewPrivs")? != "0";
+    Ok(ThreadSettings { name, nice, no_new_privs, ..ThreadSettings::default() })
 }
 
 /// Parses `/proc/PID/timers`; see proc_pid_timers(5).

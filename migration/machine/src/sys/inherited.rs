@@ -19,6 +19,7 @@ use rustix::thread::{
     clear_ambient_capability_set, set_capabilities, set_capabilities_secure_bits,
 };
 
+use super::scheduling::IOPRIO_WHO_PROCESS;
 use super::{Errno, check};
 
 /// Resets the attributes in the table above. The process must have a single thread, and still be root.
@@ -110,9 +111,10 @@ fn drop_inheritable_capabilities() -> rustix::io::Result<()> {
     Ok(())
 }
 
+/// The kernel's default timer slack.
+pub const DEFAULT_TIMER_SLACK_NS: u64 = 50_000;
+
 const FIRST_RESERVED_SIGNAL: i32 = 32;
 const OOM_SCORE_FILE: &str = "/proc/self/oom_score_adj";
-const DEFAULT_TIMER_SLACK_NS: u64 = 50_000;
-const IOPRIO_WHO_PROCESS: i32 = 1;
 const IOPRIO_CLASS_SHIFT: u32 = 13;
 const IOPRIO_CLASS_RT: i64 = 1;

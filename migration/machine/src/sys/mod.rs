@@ -24,6 +24,7 @@ pub mod procvm;
 pub mod ptrace;
 pub mod range_lock;
 pub mod readiness;
+pub mod scheduling;
 pub mod seccomp;
 pub mod signal;
 pub mod sockopt;

@@ -431,6 +431,16 @@ pub fn rseq_area(tid: LocalPid) -> Result<RseqArea, Errno> {
     Ok(area)
 }
 
+/// Returns whether a stopped task has enabled syscall user dispatch. Linux shows that only since 6.4.
+#[must_use]
+pub fn has_syscall_dispatch(tid: LocalPid) -> bool {
+    const PTRACE_GET_SYSCALL_USER_DISPATCH_CONFIG: u32 = 0x4211;
+    // A `struct ptrace_sud_config`, which starts with the mode. The kernel checks its size.
+    let mut config = [0_u64; 4];
+    let (size, address) = (size_of_val(&config) as u64, (&raw mut config) as u64);
+    ptrace(PTRACE_GET_SYSCALL_USER_DISPATCH_CONFIG, tid, size, address).is_ok() && config[0] != 0
+}
+
 /// Returns the head and length of a thread's robust futex list, as passed to `set_robust_list`.
 ///
 /// # Errors

@@ -33,6 +33,12 @@ pub struct RestoreArgs {
     /// Continue without the lost temporary files and directory positions that the program may not need
     #[arg(long)]
     pub ignore_missing: bool,
+    /// Continue with this command's groups, although the program had others
+    #[arg(long)]
+    pub ignore_groups: bool,
+    /// Confirm that standard input has the rest of the input that the program was reading from a pipe or socket
+    #[arg(long)]
+    pub stdin: bool,
     /// The checkpoint
     pub file: PathBuf,
 }

@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
+use checkpoint::description::Description;
 use checkpoint::file::{CheckpointFile, FormatError, has_magic};
 use checkpoint::keeper;
 use checkpoint::link::Link;
@@ -55,6 +56,7 @@ pub(crate) fn restore_program(common: &CommonArgs, args: &RestoreArgs) -> Result
     }
     // This comes first, because a command in a user namespace would find that all files have other owners.
     let link = start_helper(common, true).map_err(not_started)?;
+    check_surroundings(tree, args, &what)?;
     let grown = if args.truncate { GrownOutput::Truncate } else { GrownOutput::Refuse };
     let guessed = if args.ignore_missing { GuessedFiles::Omit } else { GuessedFiles::Refuse };
     let restorer = Restorer::new(&checkpoint, grown, (DeletedFiles::Named, guessed))
@@ -64,6 +66,26 @@ pub(crate) fn restore_program(common: &CommonArgs, args: &RestoreArgs) -> Result
         .map_err(not_started)?;
     let lost = |error| Failure::new(ExitCode::Failed, "cannot wait for the restored program", error);
     program.wait(&link).map(end_like).map_err(lost)
+}
+
+/// Checks that this command can give the program its input and its groups.
+fn check_surroundings(tree: &Description, args: &RestoreArgs, what: &str) -> Result<(), Failure> {
+    let refuse =
+        |why: String, advice: &str| Err(Failure::new(ExitCode::NotStarted, what, why).with_advice(advice));
+    if tree.needs_input && !args.stdin {
+        return refuse(
+            "the program's standard input was a pipe or another stream from outside, whose rest is not saved"
+                .into(),
+            "add --stdin, and give this command the input that the program has yet to read; </dev/null if it reads none",
+        );
+    }
+    match tree.missing_groups() {
+        Some(group) if !args.ignore_groups => refuse(
+            format!("the program had {group}, unlike this command"),
+            "run this command with that group, as with sg(1); --ignore-groups continues without it",
+        ),
+        _ => Ok(()),
+    }
 }
 
 /// Checks that the user can trust a file, and keeps other commands from restoring it while this one runs.
@@ -114,6 +136,16 @@ fn start(
         restored.taken_id.map(|id| format!("PID {id} is in use, so it has a PID namespace of its own"));
     if let Some(why) = isolated.or(unmanaged) {
         warn(common, &Failure::new(ExitCode::Done, "the program continues, but will not migrate", why));
+    }
+    if !restored.lost_settings.is_empty() {
+        let why = format!(
+            "you may not set these, or this machine lacks them: {}",
+            restored.lost_settings.join(", ")
+        );
+        warn(
+            common,
+            &Failure::new(ExitCode::Done, "the program continues without some of its settings", why),
+        );
     }
     let program =
         Program::open(restored.program).map_err(|error| RestoreError::from(error).to_failure(what))?;

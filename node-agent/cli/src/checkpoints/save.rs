@@ -57,15 +57,17 @@ pub(super) fn save_program(
     let mut destination = UsersFile { file, bar: ProgressBar::new(common), deadline, signals: &signals };
     let saved = save(&link, &order, &mut destination, &what);
     drop(destination);
-    let Summary { processes, bytes, replaced_streams, lacks_temporary_files } =
+    let Summary { processes, bytes, replaced_streams, needs_input, lacks_temporary_files } =
         saved.map_err(|failure| match failure.code {
             ExitCode::Refused => failure.with_advice(
                 "the program continues; the manual's page on checkpoints lists what can be saved",
             ),
             _ => failure,
         })?;
+    // The input has a warning of its own.
+    let first = usize::from(needs_input);
     let replaced = |is_kind: fn(&Metadata) -> bool| {
-        let fds = (0..3).filter(|fd| replaced_streams[*fd] && streams[*fd].as_ref().is_some_and(is_kind));
+        let fds = (first..3).filter(|fd| replaced_streams[*fd] && streams[*fd].as_ref().is_some_and(is_kind));
         fds.map(|fd| STREAM_NAMES[fd]).join(" and ")
     };
     let (cut, files) = (replaced(|file| file.file_type().is_fifo()), replaced(Metadata::is_file));
@@ -75,6 +77,13 @@ pub(super) fn save_program(
     if !files.is_empty() {
         let what = format!("the program's {files} will not continue in the same file");
         caution(&what, "its user cannot open that file again", "redirect `homing restore` instead");
+    }
+    if needs_input {
+        let why =
+            "it comes from a pipe or another stream outside the program, which a restore cannot continue";
+        let advice =
+            "give `homing restore --stdin` the unread input, or save the shell that runs a whole pipeline";
+        caution("the checkpoint lacks the rest of the program's standard input", why, advice);
     }
     if args.stop && !cut.is_empty() {
         let advice = "connect `homing restore` instead, or save the shell that runs a whole pipeline";

@@ -50,6 +50,8 @@ struct CheckpointJson<'a> {
     processes: Vec<SavedProcessJson<'a>>,
     /// The files that a restore needs.
     files: Vec<NeededFileJson>,
+    /// Whether a restore needs the rest of the standard input, and `--stdin`.
+    needs_stdin: bool,
 }
 
 /// A process in a checkpoint.
@@ -93,13 +95,14 @@ pub(super) fn show_checkpoint(common: &CommonArgs, path: &Path, is_json: bool) -
         return print_versioned(&json);
     }
     let when = format_date_and_time(json.saved_unix_ms, offset);
-    let lines = [
+    let mut lines = vec![
         format!("command  {}", json.command),
         format!("user     {}", user_name(json.uid)),
         format!("saved    {when} on {}, Linux {}", json.host, json.kernel),
         format!("file     {}, format {}, intact", format_bytes(json.bytes), json.format),
         format!("memory   {}", format_bytes(json.memory_bytes)),
     ];
+    lines.extend(json.needs_stdin.then(|| "input    not saved; a restore needs --stdin".to_owned()));
     print(&(lines.iter().map(|line| escape::line(line)).join("\n") + "\n\n"))?;
     let is_bold = use_colour(common.color);
     let processes = Table::new(&json.processes, is_bold)
@@ -154,6 +157,7 @@ fn describe(checkpoint: &CheckpointFile) -> CheckpointJson<'_> {
         saved_unix_ms: tree.origin.unix_ms,
         memory_bytes: tree.memory_bytes(),
         cpu_flags: &tree.cpu.flags,
+        needs_stdin: tree.needs_input,
         processes: tree
             .processes
             .iter()

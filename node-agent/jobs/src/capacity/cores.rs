@@ -35,12 +35,13 @@ impl NodeCapacity {
                 && self.immobile_programs.contains(&CommandHash::from_spec(spec))
     }
 
-    /// Refuses a task if tasks that cannot migrate already use up this node's cores.
+    /// Refuses a task if tasks that cannot migrate already use up this node's cores. One that cannot migrate and is
+    /// larger than this node needs all of them, because it would otherwise never start.
     pub(super) fn check_cores_left_by_immobile(&self, spec: &JobSpec) -> Result<(), WaitReason> {
         let (taken, cores) = (self.immobile_task_cores, self.resources.cores);
         match self.cannot_migrate_away(spec) {
             _ if spec.cpus == 0 => Ok(()),
-            true if self.cores_free < i64::from(spec.cpus) => {
+            true if self.cores_free < i64::from(spec.cpus.min(cores)) => {
                 Err(WaitReason::CannotLeaveBusyHome(self.name.clone()))
             }
             false if taken >= i64::from(cores) => {

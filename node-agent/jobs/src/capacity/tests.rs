@@ -256,6 +256,21 @@ fn tasks_that_cannot_leave_start_only_within_the_cores_of_their_home() {
     assert!(find_home(&other, &with_running(2)).unwrap_err().to_string().contains("need 2 of its 2 cores"));
 }
 
+#[test]
+fn a_task_that_cannot_leave_and_is_larger_than_its_home_starts_once_that_is_free() {
+    for (home, guest_cores) in [(home_at("n1"), 2), (home_at("n1"), 8), (Home::Any, 2)] {
+        let (wide, narrow) =
+            (spec(3, 0, home), JobSpec::new(vec![b"y".to_vec()], b"/".to_vec(), home_at("n1")));
+        let mut nodes = [capacity(1, 2, 100), capacity(2, guest_cores, 100)];
+        nodes.iter_mut().for_each(|node| node.immobile_programs = vec![CommandHash::from_spec(&wide)]);
+        let mut busy = nodes.clone();
+        reserve_for_task(&JobSpec { cpus: 1, ..narrow }, &mut busy).unwrap();
+        assert_ne!(find_home(&wide, &busy), Ok(NodeId([1; 32])));
+        assert_eq!(reserve_for_task(&wide, &mut nodes), Ok(NodeId([1; 32])));
+        assert!(find_home(&wide, &nodes).is_err());
+    }
+}
+
 /// Searches all assignments of tasks to nodes for one that overloads no node.
 fn can_be_placed(tasks: &[&JobSpec], nodes: &mut [NodeCapacity]) -> bool {
     let Some((task, rest)) = tasks.split_first() else { return true };
