@@ -120,7 +120,10 @@ pub(super) fn after_the_agents_end() {
     let shell = Shell::on_disk(&lab, "end");
     let id = suspend(User::Worker, &shell, "job", "echo 0 >/tmp/state; PAUSE; cat /tmp/state");
     let slow = suspend(User::Colleague, &shell, "slow", "echo 1 >/tmp/slow; PAUSE; cat /tmp/slow");
-    shell.write("producer", "trap 'echo 2 >>/tmp/state; exit 0' TERM; flock lock idle producer 1");
+    shell.write(
+        "producer",
+        "trap 'echo 2 >>/tmp/state; exit 0' TERM; idle producer 1 3<>/dev/udp/127.0.0.1/9",
+    );
     let producer = shell.submit("--cpus 0 -- bash producer");
     shell.pid("producer");
     assert_fails_as(User::Root, &shell, "homing save-temporary-files", 6, "is not shutting down");
@@ -336,7 +339,8 @@ pub(super) fn of_root() {
         let shell = Shell::on_disk(&lab, &name);
         let id = suspend(User::Root, &shell, "job", "echo 1 >/tmp/roots; PAUSE; cat /tmp/roots");
         if has_task {
-            run_as(User::Root, &shell, "homing submit --cpus 0 -- flock lock idle unsaved 1");
+            shell.write("unsaved", "exec idle unsaved 1 3<>/dev/udp/127.0.0.1/9");
+            run_as(User::Root, &shell, "homing submit --cpus 0 -- bash unsaved");
             shell.pid("unsaved");
         }
         shut_down(&lab);

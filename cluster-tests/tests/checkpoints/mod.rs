@@ -1,6 +1,7 @@
 //! `homing checkpoint`, `homing restore`, and jobs that are suspended.
 
 mod commands;
+mod descriptors;
 mod edited;
 mod hidden_state;
 mod in_job;
@@ -50,6 +51,9 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         .on_namespaces("a_description_that_expands_is_refused", edited::expands)
         .on_namespaces("a_program_under_landlock_is_not_saved", hidden_state::landlock)
         .on_namespaces("shared_memory_and_held_semaphores_are_refused_before_the_kill", hidden_state::shared)
+        .on_if_installed(&["python:h5py"], Backend::Namespaces, "descriptors_are_exact_or_refused", |_| {
+            descriptors::are_exact_or_refused();
+        })
         .on_namespaces("a_checkpoint_holds_only_the_temporary_files_of_its_program", temporary::only_used)
         .on_namespaces(
             "a_restore_asks_before_it_omits_a_file_that_may_have_been_used",

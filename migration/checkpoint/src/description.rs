@@ -19,11 +19,15 @@ use serde::{Deserialize, Serialize};
 use crate::listing::Listing;
 
 mod check;
+mod open_files;
 mod origin;
 mod tuning;
 
 pub use check::InvalidDescription;
 pub(crate) use check::TIMER_ID_MAX;
+pub(crate) use open_files::{
+    ACL_ATTRIBUTE, FileSignal, Lock, LockKind, SocketOption, UnlinkedAttributes, WATCH_ID_MAX, Watch,
+};
 pub use origin::{Boot, Origin};
 pub(crate) use tuning::{Groups, Mask, MemoryPolicy, ProcessTuning, ThreadTuning};
 
@@ -184,6 +188,10 @@ pub(crate) struct OpenFile {
     /// The `O_*` flags.
     pub(crate) flags: i32,
     pub(crate) object: Object,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) locks: BTreeSet<Lock>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) signal: Option<FileSignal>,
 }
 
 /// The object of an open file description. Indices are those of the lists in [`Description`].
@@ -222,6 +230,13 @@ pub(crate) enum Object {
         /// The group to which those apply, if it is known.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         group: Option<u32>,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        options: Vec<SocketOption>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        backlog: Option<u32>,
+        /// The process that has called `listen`, if it is a running one of the tree.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        server: Option<HomePid>,
     },
     /// `clear_refs` in `/proc` of a process of the tree, with the first and last byte of each of its write locks. The
     /// steps of `srun` use it. No other process can take these locks while the tree is saved.
@@ -229,6 +244,17 @@ pub(crate) enum Object {
         pid: HomePid,
         ranges: Vec<(u32, u32)>,
     },
+    /// A timerfd.
+    Timer {
+        clock: i32,
+        /// The time of the first expiry that has not been read, or 0 if it is disarmed.
+        expiry_ns: u64,
+        interval_ns: u64,
+    },
+    /// A pidfd of a running process of the tree.
+    Process(HomePid),
+    /// An inotify instance without events. The watches are sorted by ID.
+    Inotify(Vec<Watch>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -247,7 +273,7 @@ pub(crate) struct Pipe {
     pub(crate) content: Vec<u8>,
 }
 
-/// Two connected Unix sockets without names. An end that no descriptor refers to is closed.
+/// Two connected Unix sockets, whose names are not saved. An end that no descriptor refers to is closed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SocketPair {
     /// The `SOCK_*` type.
@@ -261,6 +287,14 @@ pub(crate) struct SocketEnd {
     pub(crate) unread: Vec<u8>,
     pub(crate) is_shut_for_reading: bool,
     pub(crate) send_buffer_bytes: usize,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) options: Vec<SocketOption>,
+    /// The process that `SO_PEERCRED` reports, if it is a running one of the tree.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) peer: Option<HomePid>,
+    /// Whether it has a name, as one does that `accept` has returned.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_accepted: bool,
 }
 
 /// A file that the tree uses.
@@ -269,6 +303,9 @@ pub struct SavedFile {
     /// The path, or the one that the file had before it was deleted.
     pub path: SavedPath,
     pub(crate) kind: FileKind,
+    /// Set for a deleted file, except in format 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) attributes: Option<Box<UnlinkedAttributes>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -23,6 +23,8 @@ mod ownership;
 pub mod restore;
 pub mod save;
 pub mod skeleton;
+mod socket_options;
+mod unlinked;
 
 pub use content::Progress;
 

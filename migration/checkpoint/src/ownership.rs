@@ -9,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use machine::accounts::user_name;
 use machine::user_files::PathFd;
 
-use crate::description::{Description, Ownership};
+use crate::description::{ACL_ATTRIBUTE, Description, Ownership};
 
 impl Ownership {
     pub(crate) fn of(metadata: &Metadata) -> Ownership {
@@ -74,8 +74,7 @@ pub(crate) fn is_own(metadata: &Metadata) -> bool {
 
 /// Returns the group to which the group bits of a file's mode apply. With an ACL, they are only its mask.
 pub(crate) fn group_of(file: &PathFd) -> Option<u32> {
-    let has_acl =
-        rustix::fs::getxattr(file.proc_fd_path(), "system.posix_acl_access", &mut [0_u8; 0][..]).is_ok();
+    let has_acl = rustix::fs::getxattr(file.proc_fd_path(), ACL_ATTRIBUTE, &mut [0_u8; 0][..]).is_ok();
     (!has_acl).then(|| file.metadata().gid())
 }
 

@@ -25,6 +25,8 @@ pub struct UnixSocketInfo {
     pub file: Option<SocketFileId>,
     /// For a listening socket, the number of connections that wait to be accepted.
     pub backlog: Option<u32>,
+    /// For a listening socket, the limit of that number.
+    pub backlog_max: Option<u32>,
     /// Whether so much sent data is unread that `poll` does not report the socket as writable.
     pub is_congested: bool,
 }
@@ -42,6 +44,12 @@ impl SocketFileId {
     pub fn new(device: u64, inode: u64) -> SocketFileId {
         let device = rustix::fs::major(device) << 20 | rustix::fs::minor(device);
         SocketFileId { device, inode: inode & u64::from(u32::MAX) }
+    }
+
+    /// Compares only the inode number, because on btrfs and overlayfs `stat` gives another device.
+    #[must_use]
+    pub fn has_inode(self, inode: u64) -> bool {
+        self.inode == inode & u64::from(u32::MAX)
     }
 }
 
@@ -182,7 +190,9 @@ fn parse_unix(message: &[u8]) -> UnixSocketInfo {
         match u32_at(attribute, 0) >> 16 {
             UNIX_DIAG_VFS => socket.file = Some(SocketFileId { inode: value(0).into(), device: value(1) }),
             UNIX_DIAG_PEER => socket.peer_inode = Some(value(0)).filter(|peer| *peer != 0),
-            UNIX_DIAG_RQLEN if listens => socket.backlog = Some(value(0)),
+            UNIX_DIAG_RQLEN if listens => {
+                (socket.backlog, socket.backlog_max) = (Some(value(0)), Some(value(1)))
+            }
             UNIX_DIAG_MEMINFO => {
                 socket.is_congested = value(SK_MEMINFO_WMEM_ALLOC) >= value(SK_MEMINFO_SNDBUF) / 4
             }

@@ -4,7 +4,7 @@ use machine::sys::ptrace::SigInfo;
 use machine::sys::signal;
 use migration::travel::image::ProcessImage;
 
-use super::{AreaOwner, Description, FileKind, Object, Process, RunningProcess};
+use super::{AreaOwner, Description, FileKind, Object, Process, RunningProcess, WATCH_ID_MAX};
 use crate::content::block_count;
 use crate::skeleton::Plan;
 
@@ -59,10 +59,18 @@ impl Description {
             Object::File { file, .. } => file < self.files.len(),
             Object::Pipe(index) => index < self.pipes.len(),
             Object::Socket { pair, end } => pair < self.socket_pairs.len() && end < 2,
-            Object::ProcessLocks { pid, .. } => {
+            Object::ProcessLocks { pid, .. } | Object::Process(pid) => {
                 self.processes.iter().any(|process| process.position.pid == pid)
             }
-            Object::Event { .. } | Object::Epoll(_) | Object::Signals(_) | Object::Listener { .. } => true,
+            Object::Inotify(ref watches) => {
+                watches.is_sorted_by(|one, next| one.id < next.id)
+                    && watches.iter().all(|watch| watch.id <= WATCH_ID_MAX && watch.file < self.files.len())
+            }
+            Object::Timer { .. }
+            | Object::Event { .. }
+            | Object::Epoll(_)
+            | Object::Signals(_)
+            | Object::Listener { .. } => true,
         }
     }
 }

@@ -55,6 +55,8 @@ pub(super) enum Obstacle {
     Changed,
     #[error("it was deleted or renamed, and has been created again as it was last saved")]
     Recreated,
+    #[error("the program held its lock; another may have taken that since, and changed what it protects")]
+    Unlocked,
 }
 
 impl From<Obstacle> for io::Error {

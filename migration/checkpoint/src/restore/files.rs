@@ -3,20 +3,20 @@
 //! The tree may need nearly all descriptors that its user can have, so the checked files are not held open. Each descriptor
 //! that the tree gets is compared with the file that has been checked instead.
 
-use std::collections::HashMap;
-use std::fs::{self, File, Metadata, Permissions};
+use std::collections::{HashMap, HashSet};
+use std::fs::{self, File, Metadata};
 use std::io;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::time::SystemTime;
 
 use itertools::Itertools;
-use machine::procfs;
+use machine::pid::LocalPid;
 use machine::user_files::PathFd;
-use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
+use rustix::fs::{Mode, OFlags};
 
 use super::RestoreError;
+use super::copies::FileCopy;
 use crate::content::{Store, Stores};
 use crate::description::{AreaOwner, Description, FileKind, Ownership, SavedFile, Writes};
 use crate::fingerprint::Difference;
@@ -63,7 +63,7 @@ impl Description {
 }
 
 impl FileState {
-    fn describe(&self, path: &Path) -> String {
+    pub(super) fn describe(&self, path: &Path) -> String {
         let path = path.display();
         match self {
             FileState::Unchanged => format!("{path} is unchanged"),
@@ -108,7 +108,8 @@ pub(super) struct Files<'a> {
     tree: &'a Description,
     /// The outputs to truncate, and their sizes.
     grown: Vec<(usize, u64)>,
-    unlinked: HashMap<usize, File>,
+    policy: GrownOutput,
+    unlinked: HashMap<usize, FileCopy>,
     /// The file that has been checked at each used path.
     checked: HashMap<&'a Path, Identity>,
 }
@@ -124,6 +125,8 @@ impl<'a> Files<'a> {
     pub(super) fn check(tree: &'a Description, policy: GrownOutput) -> Result<Files<'a>, RestoreError> {
         let (mut changed, mut refused, mut grown) = (Vec::new(), Vec::new(), Vec::new());
         let mut checked = HashMap::new();
+        let locked: HashSet<usize> = tree.locks().map(|(file, _)| file).collect();
+        let watched: HashSet<usize> = tree.watched_files().collect();
         for (index, file) in tree.files.iter().enumerate().filter(|(_, file)| file.is_needed()) {
             let path = file.path.as_path();
             let state = match tree.pin(path, file.is_output()) {
@@ -134,6 +137,13 @@ impl<'a> Files<'a> {
                 Err(state) => state,
             };
             match (state, file.kind, policy) {
+                // The new bytes may be those of a program that has had the lock. A watch would miss them.
+                (state @ FileState::Grown(_), ..)
+                    if locked.contains(&index)
+                        || watched.contains(&index) && policy == GrownOutput::KeepAppended =>
+                {
+                    changed.push(state.describe(path));
+                }
                 (FileState::Unchanged, ..)
                 | (
                     FileState::Grown(_),
@@ -166,12 +176,16 @@ impl<'a> Files<'a> {
         if !refused.is_empty() {
             return Err(RestoreError::GrownFiles(refused));
         }
-        Ok(Files { tree, grown, unlinked: HashMap::new(), checked })
+        Ok(Files { tree, grown, policy, unlinked: HashMap::new(), checked })
     }
 
     fn is_checked(&self, path: &Path, found: &Metadata) -> bool {
+        self.has_identity(path, &identity(found))
+    }
+
+    fn has_identity(&self, path: &Path, found: &Identity) -> bool {
         // The inode numbers of `/proc` change, and a PID namespace has a `/proc` of its own.
-        self.checked.get(path) == Some(&identity(found)) || path.starts_with("/proc")
+        self.checked.get(path) == Some(found) || path.starts_with("/proc")
     }
 
     /// Opens a used path, and fails unless it still leads to the file that has been checked.
@@ -191,36 +205,66 @@ impl<'a> Files<'a> {
         Err(RestoreError::ChangedFiles(vec![FileState::Changed.describe(path)]))
     }
 
-    /// Creates the files that were deleted, still without their content.
-    pub(super) fn create_unlinked(&mut self) -> Result<Stores, RestoreError> {
-        let mut stores = Stores::default();
-        for (index, SavedFile { path, kind }) in self.tree.files.iter().enumerate() {
-            let FileKind::Unlinked { size, mode, is_memory } = *kind else { continue };
-            // A file that is open for writing cannot be executed, unless it is a memfd.
-            let is_executed =
-                self.tree.processes.iter().filter_map(|one| one.running()).any(|one| one.executable == index);
-            let create = || {
-                let on_disk = path.as_path().parent().filter(|_| !is_memory && !is_executed);
-                let on_disk = on_disk.and_then(|directory| PathFd::locate(directory).ok());
-                let on_disk =
-                    on_disk.and_then(|directory| tempfile::tempfile_in(directory.proc_fd_path()).ok());
-                let file = on_disk.map_or_else(|| create_in_memory(path.as_path()), Ok)?;
-                file.set_len(size)?;
-                file.set_permissions(Permissions::from_mode(mode | 0o600))?;
-                Ok((file.try_clone()?, file))
-            };
-            let (store, file) = create().map_err(file_error("create a copy of", path.as_path()))?;
-            stores.insert(AreaOwner::File(index), Store::File(store));
-            self.unlinked.insert(index, file);
+    /// Creates those of these files that were deleted, still without their content.
+    pub(super) fn copy_executables(
+        &mut self,
+        executables: &[usize],
+        stores: &mut Stores,
+    ) -> Result<(), RestoreError> {
+        executables.iter().try_for_each(|index| self.copy(*index, None, stores))
+    }
+
+    /// Creates the other files that were deleted, for the tree of `program`.
+    pub(super) fn copy_other_files(
+        &mut self,
+        program: LocalPid,
+        stores: &mut Stores,
+    ) -> Result<(), RestoreError> {
+        let root = PathFd::open_trusted(format!("/proc/{program}/root").as_ref())?;
+        (0..self.tree.files.len()).try_for_each(|index| self.copy(index, Some(&root), stores))
+    }
+
+    fn copy(&mut self, index: usize, root: Option<&PathFd>, stores: &mut Stores) -> Result<(), RestoreError> {
+        let saved = &self.tree.files[index];
+        if !saved.is_needed() && !self.unlinked.contains_key(&index) {
+            let copy = FileCopy::create(saved, root)
+                .map_err(file_error("create a copy of", saved.path.as_path()))?;
+            stores.insert(AreaOwner::File(index), Store::File(copy.file.try_clone()?));
+            self.unlinked.insert(index, copy);
         }
-        Ok(stores)
+        Ok(())
+    }
+
+    /// Completes the copies. Now that the tree has its locks and watches, it also checks the other files once more.
+    pub(super) fn finish(&mut self) -> Result<(), RestoreError> {
+        let tree = self.tree;
+        for (index, copy) in self.unlinked.drain() {
+            let saved = &tree.files[index];
+            copy.finish(saved).map_err(file_error("restore the attributes of", saved.path.as_path()))?;
+        }
+        if tree.locks().next().is_none() && tree.watched_files().next().is_none() {
+            return Ok(());
+        }
+        let again = Files::check(tree, self.policy)?;
+        if let Some((path, _)) = again.checked.iter().find(|(path, found)| !self.has_identity(path, found)) {
+            return Err(RestoreError::ChangedFiles(vec![FileState::Changed.describe(path)]));
+        }
+        self.grown = again.grown;
+        Ok(())
+    }
+
+    pub(super) fn open_for_mapping(&self, index: usize, may_write: bool) -> Result<File, RestoreError> {
+        match self.unlinked.get(&index).and_then(FileCopy::for_writable_mapping) {
+            Some(first) if may_write => Ok(first.try_clone()?),
+            _ => self.open(index, if may_write { libc::O_RDWR } else { libc::O_RDONLY }),
+        }
     }
 
     /// Opens the file with this index, with those of the `O_*` flags that neither create nor destroy anything.
     pub(super) fn open(&self, index: usize, flags: i32) -> Result<File, RestoreError> {
         let path = self.tree.files[index].path.as_path();
         let opened = match self.unlinked.get(&index) {
-            Some(copy) => open_with_flags(&procfs::fd_path(copy), flags),
+            Some(copy) => copy.open(flags),
             None => self.pinned(path).and_then(|file| open_with_flags(&file.proc_fd_path(), flags)),
         };
         opened.map_err(file_error("open", path))
@@ -233,12 +277,6 @@ impl<'a> Files<'a> {
                 .map_err(file_error("truncate", self.tree.files[*index].path.as_path()))
         })
     }
-}
-
-fn create_in_memory(path: &Path) -> io::Result<File> {
-    let name = path.file_name().unwrap_or_default().as_bytes();
-    let name = name.strip_prefix(b"memfd:").unwrap_or(name);
-    Ok(memfd_create(&name[..name.len().min(MEMFD_NAME_BYTES_MAX)], MemfdFlags::CLOEXEC)?.into())
 }
 
 /// Opens a file without waiting, even if it is a FIFO.
@@ -264,5 +302,3 @@ const RESTORED_FLAGS: i32 = libc::O_ACCMODE
     | libc::O_NOATIME
     | libc::O_NONBLOCK
     | libc::O_PATH;
-
-const MEMFD_NAME_BYTES_MAX: usize = 249;

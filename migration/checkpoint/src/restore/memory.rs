@@ -61,7 +61,7 @@ pub(super) fn map(
     }
     batch.run(&mut restorer.remote)?;
     for ((file, may_write), mappings) in by_file {
-        let fd = process.receive(files.open(file, if may_write { libc::O_RDWR } else { libc::O_RDONLY })?)?;
+        let fd = process.receive(files.open_for_mapping(file, may_write)?)?;
         let mut batch = SyscallBatch::default();
         for (vma, FileMapping { offset, is_shared, .. }) in mappings {
             let sharing = if *is_shared { libc::MAP_SHARED } else { libc::MAP_PRIVATE };

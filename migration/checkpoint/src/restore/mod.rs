@@ -31,13 +31,17 @@ use open_files::OpenFiles;
 use process::EmptyProcess;
 use tuning::{Tuner, with_group_of};
 
+mod copies;
 mod doubts;
 mod files;
 mod journal_file;
+mod locks;
 mod memory;
+mod notifiers;
 mod open_files;
 mod process;
 mod settings;
+mod sockets;
 mod temporary;
 mod tuning;
 
@@ -67,6 +71,8 @@ pub enum RestoreError {
     ChangedFiles(Vec<String>),
     #[error("{}", .0.join("; "))]
     GrownFiles(Vec<String>),
+    #[error("another program has locked {0}")]
+    Locked(String),
     #[error("it may need {}", lines.join(" and "))]
     GuessedFiles { lines: Vec<String>, receipt: String },
     #[error("cannot {action} {path}")]
@@ -103,6 +109,7 @@ impl RestoreError {
             RestoreError::GrownFiles(_) => {
                 "if the program itself has written those bytes, discard them with --truncate"
             }
+            RestoreError::Locked(_) => "try again when that program has released the lock",
             RestoreError::GuessedFiles { .. } => {
                 "put back what the program needs; --ignore-missing continues without the rest"
             }
@@ -165,6 +172,7 @@ impl<'a> Restorer<'a> {
         if let Some(mount) = mounts.iter().find(|mount| tree.uses(mount.as_path())) {
             return Err(files::file_error("use its files in", mount.as_path())(Obstacle::Hidden.into()));
         }
+        locks::check_unused(tree)?;
         let mut lacking = temporary::restore(checkpoint, deleted)?;
         let hidden = mounts
             .iter()
@@ -173,6 +181,8 @@ impl<'a> Restorer<'a> {
         let files = Files::check(tree, grown);
         let shifted = files.iter().flat_map(|files| open_files::shifted_directories(tree, files));
         lacking.extend(shifted.map(|path| (path.clone(), Obstacle::OtherPositions)));
+        let mutexes = files.iter().flat_map(|_| tree.mutex_files());
+        lacking.extend(mutexes.map(|path| (path.clone(), Obstacle::Unlocked)));
         doubts::check(lacking, guessed, |lacking| temporary::copy_deleted(tree, lacking))?;
         temporary::claim(tree);
         Ok(Restorer { checkpoint, files: files? })
@@ -191,13 +201,17 @@ impl<'a> Restorer<'a> {
     ) -> Result<Restored<'a>, RestoreError> {
         let Restorer { checkpoint, mut files } = self;
         let (tree, waiter) = (&checkpoint.description, Waiter::new().map_err(io::Error::from)?);
-        let mut stores = files.create_unlinked()?;
         let (plan, executables) = Plan::for_tree(tree).ok_or(io::Error::from(io::ErrorKind::InvalidData))?;
+        let mut stores = Stores::default();
+        files.copy_executables(&executables, &mut stores)?;
         let (sender, skeleton) = request_skeleton(link, &plan, &executables, &files)?;
         let (mut processes, mut marked, mut tuner) = (Vec::new(), Vec::new(), Tuner::default());
         for (index, (saved, pid)) in tree.processes.iter().zip(&skeleton.pids).enumerate() {
             let pid = LocalPid::new(*pid);
             let mut process = EmptyProcess::seize(pid, plan.reserved_region, &sender, &waiter)?;
+            if index == 0 {
+                files.copy_other_files(pid, &mut stores)?;
+            }
             match &saved.life {
                 Life::Zombie(status) => process.exit_with(*status)?,
                 Life::Running(running) => {
@@ -211,14 +225,17 @@ impl<'a> Restorer<'a> {
         fill(checkpoint, &stores, &mut report)?;
         let program =
             LocalPid::new(*skeleton.pids.first().ok_or(io::Error::from(io::ErrorKind::InvalidData))?);
-        let mut open_files = OpenFiles::open(tree, &files, streams, (program, skeleton.taken_id.is_some()))?;
+        let by_id = processes.iter_mut().map(|(process, _, position, _)| (position.pid, process)).collect();
+        let mut open_files =
+            OpenFiles::open(tree, &files, streams, (program, skeleton.taken_id.is_some()), by_id)?;
         let mut threads = Vec::new();
         for (mut process, running, position, vdso) in processes {
-            open_files.install(&mut process, &running.descriptors)?;
+            open_files.install(&mut process, position.pid, &running.descriptors)?;
             let cwd = format!("/proc/{}/cwd", process.pid);
             threads.push(process.finish(running, position.parent.is_some(), vdso, &mut tuner)?);
             files.verify_directory(running.settings.directory.as_path(), cwd.as_ref())?;
         }
+        files.finish()?;
         Ok(Restored {
             program,
             pids: skeleton.pids,

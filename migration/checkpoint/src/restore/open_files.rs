@@ -1,39 +1,38 @@
 //! Creates the open file descriptions of a tree, and installs them in its processes.
 
 use std::collections::HashSet;
-use std::fs::{self, File};
-use std::io::{self, Seek, SeekFrom, Write};
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::FileTypeExt;
-use std::path::Path;
 
 use itertools::Itertools;
-use machine::pid::LocalPid;
+use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
-use machine::sys::signal;
+use machine::sys::file_owner::{F_SETOWN_EX, F_SETSIG};
+use machine::sys::{pidfd, signal};
 use machine::user_files::PathFd;
 use nix::fcntl::{FcntlArg, fcntl};
-use rustix::event::{EventfdFlags, epoll, eventfd};
-use rustix::net::{self, AddressFamily, Shutdown, SocketAddrUnix, SocketFlags, SocketType, sockopt};
+use rustix::event::{EventfdFlags, eventfd};
 use rustix::pipe::fcntl_setpipe_size;
 
-use super::RestoreError;
 use super::files::{Files, file_error, open_with_flags};
+use super::notifiers::{self, EpollInstances};
 use super::process::EmptyProcess;
-use crate::description::{
-    Description, Descriptor, EpollEntry, FileKind, Object, OpenFile, Pipe, SavedPath, SocketPair,
-};
+use super::sockets::{self, Processes};
+use super::{RestoreError, locks};
+use crate::description::{Description, Descriptor, FileKind, FileSignal, Object, OpenFile, Pipe, SavedPath};
 use crate::listing::continue_in;
-use crate::ownership::{is_own, set_group_and_mode};
+use crate::socket_options;
 
 /// The open files, by their index in the description. They must be closed here before the tree runs.
 #[derive(Debug)]
 pub(super) struct OpenFiles<'a> {
     tree: &'a Description,
     opened: Vec<OwnedFd>,
-    /// The epoll instances that have got their entries.
-    filled: HashSet<usize>,
+    /// Those that a process has got, and has given the rest of their state.
+    completed: HashSet<usize>,
+    /// The instances and descriptors of the epoll entries that exist already.
+    fired: HashSet<(usize, u32)>,
 }
 
 impl<'a> OpenFiles<'a> {
@@ -43,64 +42,97 @@ impl<'a> OpenFiles<'a> {
         files: &Files<'_>,
         streams: [BorrowedFd<'_>; 3],
         (program, is_isolated): (LocalPid, bool),
+        mut processes: Processes<'_, '_>,
     ) -> Result<OpenFiles<'a>, RestoreError> {
         let pipes = tree.pipes.iter().map(|pipe| create_pipe(pipe, files)).collect::<Result<Vec<_>, _>>()?;
-        let pairs = tree.socket_pairs.iter().map(create_socket_pair).collect::<io::Result<Vec<_>>>()?;
-        let open = |OpenFile { flags, object }: &OpenFile| -> Result<OwnedFd, RestoreError> {
-            let created = match *object {
-                Object::Stream(number) => return Ok(streams[number].try_clone_to_owned()?),
-                Object::Pipe(index) => {
-                    return Ok(open_with_flags(&procfs::fd_path(&pipes[index]), *flags)?.into());
-                }
-                Object::File { file, offset, listing } => {
-                    let saved = &tree.files[file];
-                    let mut opened = if is_isolated && saved.kind == FileKind::Directory {
-                        // `fchdir` must not lead out of the namespace.
-                        let (path, root) = (saved.path.as_path(), format!("/proc/{program}/root"));
-                        let reached =
-                            PathFd::open_trusted(root.as_ref()).and_then(|root| root.open_in_root(path));
-                        let reached = reached.map_err(file_error("open", path))?;
-                        files.verify_directory(path, &reached.proc_fd_path())?;
-                        open_with_flags(&reached.proc_fd_path(), *flags).map_err(file_error("open", path))?
-                    } else {
-                        files.open(file, *flags)?
-                    };
-                    if offset != 0 {
-                        let offset = match saved.kind {
-                            FileKind::Directory => continue_in(&opened, (offset, listing), &tree.origin)
-                                .map(|found| found.offset),
-                            _ => Ok(offset),
-                        };
-                        offset
-                            .and_then(|offset| opened.seek(SeekFrom::Start(offset)))
-                            .map_err(file_error("seek in", saved.path.as_path()))?;
+        let pairs = tree.socket_pairs.iter().map(|pair| sockets::create_pair(pair, &mut processes));
+        let pairs = pairs.collect::<Result<Vec<_>, _>>()?;
+        let mut epolls = EpollInstances::create(tree)?;
+        let open =
+            |(index, OpenFile { flags, object, .. }): (usize, &OpenFile)| -> Result<OwnedFd, RestoreError> {
+                let created = match *object {
+                    Object::Stream(number) => return Ok(streams[number].try_clone_to_owned()?),
+                    Object::Pipe(pipe) => {
+                        let mut pipe = &pipes[pipe];
+                        let end = open_with_flags(&procfs::fd_path(pipe), *flags)?;
+                        let needs_byte =
+                            epolls.has_fired_for(index) && flags & libc::O_ACCMODE == libc::O_RDONLY;
+                        let byte = &mut [0][..usize::from(needs_byte)];
+                        pipe.write_all(byte)?;
+                        epolls.add_fired(index, &end)?;
+                        pipe.read_exact(byte)?;
+                        return Ok(end.into());
                     }
-                    return Ok(opened.into());
-                }
-                Object::Socket { pair, end } => pairs[pair][end].try_clone()?.into(),
-                Object::Event { count, is_semaphore } => create_event(count, is_semaphore)?,
-                Object::Signals(mask) => signal::signalfd(mask).map_err(io::Error::from)?,
-                Object::Listener { kind, ref address, mode, group } => {
-                    create_listener(kind, address.as_path(), (mode, group), files)
-                        .map_err(file_error("listen on", address.as_path()))?
-                }
-                Object::ProcessLocks { pid, ref ranges } => {
-                    let path = format!("/proc/{program}/root/proc/{}/clear_refs", pid.get());
-                    return Ok(lock_ranges(open_with_flags(path.as_ref(), *flags)?, ranges)?);
-                }
-                Object::Epoll(_) => epoll::create(epoll::CreateFlags::CLOEXEC)?,
+                    Object::File { file, offset, listing } => {
+                        let saved = &tree.files[file];
+                        let mut opened = if is_isolated && saved.kind == FileKind::Directory {
+                            // `fchdir` must not lead out of the namespace.
+                            let (path, root) = (saved.path.as_path(), format!("/proc/{program}/root"));
+                            let reached =
+                                PathFd::open_trusted(root.as_ref()).and_then(|root| root.open_in_root(path));
+                            let reached = reached.map_err(file_error("open", path))?;
+                            files.verify_directory(path, &reached.proc_fd_path())?;
+                            open_with_flags(&reached.proc_fd_path(), *flags)
+                                .map_err(file_error("open", path))?
+                        } else {
+                            files.open(file, *flags)?
+                        };
+                        if offset != 0 {
+                            let offset = match saved.kind {
+                                FileKind::Directory => continue_in(&opened, (offset, listing), &tree.origin)
+                                    .map(|found| found.offset),
+                                _ => Ok(offset),
+                            };
+                            offset
+                                .and_then(|offset| opened.seek(SeekFrom::Start(offset)))
+                                .map_err(file_error("seek in", saved.path.as_path()))?;
+                        }
+                        return Ok(opened.into());
+                    }
+                    Object::Socket { pair, end } => pairs[pair][end].try_clone()?.into(),
+                    Object::Event { count, is_semaphore } => create_event(count, is_semaphore)?,
+                    Object::Signals(mask) => signal::signalfd(mask).map_err(io::Error::from)?,
+                    Object::Listener { kind, ref address, mode, group, ref options, backlog, server } => {
+                        let socket = sockets::bind(kind, address.as_path(), (mode, group), files)
+                            .and_then(|socket| socket_options::apply(&socket, options).map(|()| socket))
+                            .map_err(file_error("listen on", address.as_path()))?;
+                        // It is ready only until it listens.
+                        epolls.add_fired(index, &socket)?;
+                        sockets::listen(&socket, backlog, server, &mut processes)?;
+                        socket
+                    }
+                    Object::ProcessLocks { pid, ref ranges } => {
+                        let path = format!("/proc/{program}/root/proc/{}/clear_refs", pid.get());
+                        return Ok(lock_ranges(open_with_flags(path.as_ref(), *flags)?, ranges)?);
+                    }
+                    Object::Epoll(_) => epolls.get(index)?.try_clone()?,
+                    Object::Timer { clock, .. } => notifiers::create_timer(clock)?,
+                    Object::Process(pid) => {
+                        let process =
+                            processes.get(&pid).ok_or(io::Error::from(io::ErrorKind::InvalidData))?;
+                        pidfd::open(process.pid).map_err(io::Error::from)?
+                    }
+                    Object::Inotify(ref watches) => notifiers::create_inotify(tree, watches, files)?,
+                };
+                epolls.add_fired(index, &created)?;
+                rustix::io::ioctl_fionbio(&created, flags & libc::O_NONBLOCK != 0)?;
+                Ok(created)
             };
-            rustix::io::ioctl_fionbio(&created, flags & libc::O_NONBLOCK != 0)?;
-            Ok(created)
-        };
-        let opened = tree.open_files.iter().map(open).collect::<Result<_, _>>()?;
-        Ok(OpenFiles { tree, opened, filled: HashSet::new() })
+        let opened = tree.open_files.iter().enumerate().map(open).collect::<Result<_, _>>()?;
+        for (saved, mut pipe) in tree.pipes.iter().zip(&pipes) {
+            pipe.write_all(&saved.content)?;
+        }
+        for (saved, pair) in tree.socket_pairs.iter().zip(&pairs) {
+            sockets::fill_pair(saved, pair).map_err(file_error("restore", "a Unix socket".as_ref()))?;
+        }
+        Ok(OpenFiles { tree, opened, completed: HashSet::new(), fired: epolls.into_added() })
     }
 
     /// Gives a process its descriptors. The processes must come in the order of the description.
     pub(super) fn install(
         &mut self,
         process: &mut EmptyProcess<'_>,
+        pid: HomePid,
         descriptors: &[Descriptor],
     ) -> Result<(), RestoreError> {
         let is_free =
@@ -119,11 +151,25 @@ impl<'a> OpenFiles<'a> {
                 remote.call_checked("setting close-on-exec", libc::SYS_fcntl, args)?;
             }
         }
-        for Descriptor { number, open_file, .. } in descriptors {
-            if let Object::Epoll(entries) = &self.tree.open_files[*open_file].object
-                && self.filled.insert(*open_file)
-            {
-                entries.iter().try_for_each(|entry| add_to_epoll(process, *number, entry))?;
+        // Closing a descriptor would release a POSIX lock, so this comes after all have been placed.
+        for &Descriptor { number, open_file, .. } in descriptors.iter().unique_by(|one| one.open_file) {
+            let (saved, is_first) = (&self.tree.open_files[open_file], self.completed.insert(open_file));
+            match saved.object {
+                Object::File { file, .. } => {
+                    locks::take(process, (pid, number, is_first), &saved.locks, &self.tree.files[file])?;
+                }
+                Object::Epoll(ref entries) if is_first => {
+                    let mut missing =
+                        entries.iter().filter(|entry| !self.fired.contains(&(open_file, entry.fd)));
+                    missing.try_for_each(|entry| notifiers::add_to_epoll(process, number, entry))?;
+                }
+                Object::Timer { expiry_ns, interval_ns, .. } if is_first => {
+                    notifiers::set_timer(process, number, expiry_ns, interval_ns)?;
+                }
+                _ => {}
+            }
+            if let Some(signal) = saved.signal.filter(|_| is_first) {
+                set_signal(process, number, signal)?;
             }
         }
         process.close_socket()
@@ -135,7 +181,7 @@ pub(super) fn shifted_directories<'a>(
     tree: &'a Description,
     files: &Files<'_>,
 ) -> impl Iterator<Item = &'a SavedPath> {
-    let shifted = tree.open_files.iter().filter_map(|OpenFile { flags, object }| {
+    let shifted = tree.open_files.iter().filter_map(|OpenFile { flags, object, .. }| {
         let Object::File { file, offset, listing } = *object else { return None };
         let saved =
             Some(&tree.files[file]).filter(|saved| saved.kind == FileKind::Directory && offset != 0)?;
@@ -146,31 +192,24 @@ pub(super) fn shifted_directories<'a>(
     shifted.dedup()
 }
 
-fn add_to_epoll(
-    process: &mut EmptyProcess<'_>,
-    instance: u32,
-    entry: &EpollEntry,
-) -> Result<(), RestoreError> {
-    let restorer = &mut process.leader;
-    restorer.write_scratch(0, &[&entry.events.to_le_bytes()[..], &entry.data.to_le_bytes()].concat())?;
-    let args = [
-        instance.into(),
-        libc::EPOLL_CTL_ADD as u64,
-        entry.fd.into(),
-        restorer.reserved_region.scratch_address(),
-    ];
-    restorer.remote.call_checked(
-        "watching a descriptor with epoll, which needs a pipe or terminal",
-        libc::SYS_epoll_ctl,
-        args,
-    )?;
+/// Lets a process do this, because the receiver's ID is one of its own PID namespace.
+fn set_signal(process: &mut EmptyProcess<'_>, fd: u32, signal: FileSignal) -> Result<(), RestoreError> {
+    let (leader, fd) = (&mut process.leader, u64::from(fd));
+    if let Some((kind, id)) = signal.receiver {
+        // A `struct f_owner_ex`.
+        leader.write_scratch_words(&[u64::from(kind) | u64::from(id.get()) << 32])?;
+        let args = [fd, F_SETOWN_EX as u64, leader.reserved_region.scratch_address()];
+        leader.remote.call_checked("setting the owner of a descriptor", libc::SYS_fcntl, args)?;
+    }
+    let args = [fd, F_SETSIG as u64, signal.number];
+    leader.remote.call_checked("setting the signal of a descriptor", libc::SYS_fcntl, args)?;
     Ok(())
 }
 
-/// Returns a pipe with its content, open for reading and writing, so that no other `open` of it fails or waits.
+/// Returns an empty pipe, open for reading and writing, so that no other `open` of it fails or waits.
 fn create_pipe(saved: &Pipe, files: &Files<'_>) -> Result<File, RestoreError> {
     let flags = libc::O_RDWR | libc::O_NONBLOCK;
-    let mut pipe = match &saved.path {
+    let pipe = match &saved.path {
         Some(path) => files
             .pinned(path.as_path())
             .and_then(|fifo| open_with_flags(&fifo.proc_fd_path(), flags))
@@ -178,62 +217,7 @@ fn create_pipe(saved: &Pipe, files: &Files<'_>) -> Result<File, RestoreError> {
         None => open_with_flags(&procfs::fd_path(&io::pipe()?.0), flags)?,
     };
     fcntl_setpipe_size(&pipe, saved.capacity)?;
-    pipe.write_all(&saved.content)?;
     Ok(pipe)
-}
-
-fn create_socket_pair(saved: &SocketPair) -> io::Result<[File; 2]> {
-    let (kind, flags) = (SocketType::from_raw(saved.kind), SocketFlags::CLOEXEC | SocketFlags::NONBLOCK);
-    let (first, second) = net::socketpair(AddressFamily::UNIX, kind, flags, None)?;
-    let sockets = [File::from(first), File::from(second)];
-    for (end, (own, mut peer)) in saved.ends.iter().zip(sockets.iter().zip(sockets.iter().rev())) {
-        sockopt::set_socket_send_buffer_size(
-            peer,
-            end.unread.len().max(sockopt::socket_send_buffer_size(peer)?),
-        )?;
-        peer.write_all(&end.unread)?;
-        if end.is_shut_for_reading {
-            net::shutdown(own, Shutdown::Read)?;
-        }
-    }
-    for (end, socket) in saved.ends.iter().zip(&sockets) {
-        // The kernel reports twice the size that is set.
-        sockopt::set_socket_send_buffer_size(socket, end.send_buffer_bytes / 2)?;
-    }
-    Ok(sockets)
-}
-
-fn create_listener(
-    kind: u32,
-    address: &Path,
-    (mode, group): (u32, Option<u32>),
-    files: &Files<'_>,
-) -> io::Result<OwnedFd> {
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let new_socket = || net::socket_with(AddressFamily::UNIX, SocketType::from_raw(kind), flags, None);
-    let socket = new_socket()?;
-    if let Some(name) = address.as_os_str().as_bytes().strip_prefix(&[0]) {
-        net::bind(&socket, &SocketAddrUnix::new_abstract_name(name)?)?;
-    } else {
-        let (parent, name) = address.parent().zip(address.file_name()).ok_or(io::ErrorKind::InvalidData)?;
-        let directory = files.pinned(parent)?;
-        let own_socket = || {
-            let found = directory.open_beneath(name.as_ref()).ok();
-            found.filter(|found| found.metadata().file_type().is_socket() && is_own(found.metadata()))
-        };
-        if let Some(old) = own_socket()
-            && net::connect(new_socket()?, &SocketAddrUnix::new(old.proc_fd_path())?)
-                == Err(rustix::io::Errno::CONNREFUSED)
-        {
-            fs::remove_file(directory.proc_fd_path().join(name))?;
-        }
-        // The socket keeps the path that it is bound to as its name, so that cannot be one through a descriptor.
-        net::bind(&socket, &SocketAddrUnix::new(address)?)?;
-        let bound = own_socket().ok_or_else(|| io::Error::other("its directory has been replaced"))?;
-        set_group_and_mode(&bound, group, mode)?;
-    }
-    net::listen(&socket, libc::SOMAXCONN)?;
-    Ok(socket)
 }
 
 fn lock_ranges(file: File, ranges: &[(u32, u32)]) -> io::Result<OwnedFd> {

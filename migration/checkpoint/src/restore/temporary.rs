@@ -257,6 +257,8 @@ impl Journal {
             let arrival = self.arrivals.entry(origin.started_unix_ms).or_insert(first);
             arrival.entries.extend(tree.temporary.iter().map(|entry| entry.path.clone()));
             self.restore_after_reboot(tree, deleted, &mut lacking)?;
+            // A locked file may have come back in the state of a later update.
+            super::locks::check_unused(tree)?;
         }
         if deleted == DeletedFiles::Needed {
             lacking.extend(self.restore_deleted(tree)?);

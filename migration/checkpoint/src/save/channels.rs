@@ -4,14 +4,15 @@ use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
-use machine::sockets;
-use machine::sys::{kcmp, pidfd};
+use machine::pid::{HomePid, LocalPid};
+use machine::sockets::{self, UnixSocketInfo};
+use machine::sys::{self, kcmp, pidfd};
 use machine::units::to_usize;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{self, AddressFamily, RecvFlags, SocketType, sockopt};
@@ -22,14 +23,18 @@ use super::SaveError;
 use super::descriptors::Opened;
 use super::files::FileTable;
 use super::outsiders::Outsiders;
-use super::tree::FrozenTree;
-use crate::description::{Description, EpollEntry, Object, Pipe, SavedPath, SocketEnd, SocketPair};
+use super::tree::{FrozenTree, member_id};
+use crate::description::{
+    Description, EpollEntry, Object, Pipe, SavedPath, SocketEnd, SocketOption, SocketPair,
+};
 use crate::ownership::group_of;
+use crate::socket_options;
 
 /// The pipes and socket pairs that have been saved so far.
 #[derive(Debug)]
 pub(super) struct Channels<'a> {
     opened: &'a [Opened],
+    members: &'a [LocalPid],
     outsiders: &'a Outsiders,
     objects_by_inode: HashMap<(u64, u64), Object>,
     pub(super) pipes: Vec<Pipe>,
@@ -37,9 +42,14 @@ pub(super) struct Channels<'a> {
 }
 
 impl<'a> Channels<'a> {
-    pub(super) fn new(opened: &'a [Opened], outsiders: &'a Outsiders) -> Channels<'a> {
+    pub(super) fn new(
+        opened: &'a [Opened],
+        members: &'a [LocalPid],
+        outsiders: &'a Outsiders,
+    ) -> Channels<'a> {
         Channels {
             opened,
+            members,
             outsiders,
             objects_by_inode: HashMap::new(),
             pipes: Vec::new(),
@@ -104,9 +114,7 @@ impl<'a> Channels<'a> {
             Some(name) => opened.obstacle(format_args!("a connection through {name} that leaves the tree")),
             None => opened.obstacle("whose other end is outside the tree"),
         };
-        let found = u32::try_from(opened.metadata.ino()).ok().and_then(sockets::unix_socket_by_inode);
-        let found =
-            found.ok_or_else(|| opened.obstacle("which this kernel does not describe (unix_diag)"))?;
+        let found = describe_socket(opened)?;
         let peer = found.peer_inode.map(|inode| {
             let peer =
                 self.opened.iter().find(|other| other.inode() == (opened.metadata.dev(), inode.into()));
@@ -120,6 +128,17 @@ impl<'a> Channels<'a> {
         let ends: Vec<&Opened> = [opened].into_iter().chain(peer.transpose()?).collect();
         for (end, saved) in ends.iter().zip(&mut pair.ends) {
             *saved = self.save_socket_end(end)?;
+        }
+        if ends.iter().any(|end| duplicate(end).is_ok_and(|own| events(&own).contains(PollFlags::ERR))) {
+            if is_datagram || ends.len() > 1 {
+                return Err(opened.obstacle("which has an error to report"));
+            }
+            // Closing an end that has unread bytes resets the connection again.
+            pair.ends[1].unread = vec![0];
+        }
+        let has_bytes = pair.ends.iter().take(ends.len()).any(|end| !end.unread.is_empty());
+        if has_bytes && pair.ends.iter().flat_map(|end| &end.options).any(SocketOption::passes_credentials) {
+            return Err(opened.obstacle("which has unread bytes with the credentials of their sender"));
         }
         for (end, socket) in ends.iter().enumerate() {
             self.objects_by_inode
@@ -145,8 +164,13 @@ impl<'a> Channels<'a> {
         }
         let is_abstract = address.as_path().as_os_str().as_bytes().starts_with(&[0]);
         let file = files.root.open_in_root(address.as_path()).ok();
-        let file =
-            file.filter(|file| file.metadata().file_type().is_socket() && address.as_path().is_absolute());
+        let found = describe_socket(opened)?;
+        // Its own file may have been renamed, so a listener that has lost its path may still get connections.
+        let file = file.filter(|file| {
+            file.metadata().file_type().is_socket()
+                && address.as_path().is_absolute()
+                && found.file.is_some_and(|bound| bound.has_inode(file.metadata().ino()))
+        });
         if let Some(directory) = file.as_ref().and(address.as_path().parent()) {
             files.add_owner(directory, files.root.open_in_root(directory)?.metadata());
         }
@@ -154,40 +178,63 @@ impl<'a> Channels<'a> {
         let mode = file
             .map(|file| file.metadata().mode() & 0o777)
             .or(is_abstract.then_some(0))
-            .ok_or_else(|| obstacle(", a path that is relative or gone"))?;
-        Ok(Object::Listener { kind: sockopt::socket_type(own)?.as_raw(), address, mode, group })
+            .ok_or_else(|| obstacle(", a path that is relative, gone or bound again"))?;
+        let (kind, options) = (sockopt::socket_type(own)?.as_raw(), save_options(opened, own)?);
+        let (backlog, server) = (found.backlog_max, self.peer_of(own));
+        Ok(Object::Listener { kind, address, mode, group, options, backlog, server })
     }
 
     fn save_socket_end(&self, end: &Opened) -> Result<SocketEnd, SaveError> {
         end.check_not_held_by(self.outsiders)?;
         let own = duplicate(end)?;
-        let has_timeout =
-            |direction| sockopt::socket_timeout(&own, direction).is_ok_and(|timeout| timeout.is_some());
-        if sockopt::socket_passcred(&own)?
-            || [sockopt::Timeout::Recv, sockopt::Timeout::Send].into_iter().any(has_timeout)
-        {
-            return Err(end.obstacle("which has a timeout, or passes credentials"));
-        }
+        let options = save_options(end, &own)?;
         let (mut unread, events) = (vec![0; to_usize(rustix::io::ioctl_fionread(&own)?)], events(&own));
+        if events.contains(PollFlags::PRI) {
+            return Err(end.obstacle("which has urgent data"));
+        }
         let is_shut_for_reading = events.contains(PollFlags::RDHUP);
         let has_messages = !unread.is_empty() || events.contains(PollFlags::IN) && !is_shut_for_reading;
         let is_plain =
             sockopt::socket_type(&own)? == SocketType::STREAM && end.info.value("scm_fds") == Some("0");
-        if has_messages
-            && (!is_plain
-                || net::recv(&own, &mut unread[..], RecvFlags::PEEK | RecvFlags::DONTWAIT)?.0 != unread.len())
-        {
+        if has_messages && (!is_plain || peek(&own, &options, &mut unread)? != unread.len()) {
             return Err(end.obstacle("which has unread messages or descriptors"));
         }
         Ok(SocketEnd {
             unread,
             is_shut_for_reading,
             send_buffer_bytes: sockopt::socket_send_buffer_size(&own)?,
+            options,
+            peer: self.peer_of(&own),
+            is_accepted: socket_name(net::getsockname(&own)?).is_some(),
         })
+    }
+
+    fn peer_of(&self, socket: &OwnedFd) -> Option<HomePid> {
+        member_id(self.members, socket_options::peer_pid(socket)?)
     }
 }
 
-/// Returns the name of a listening socket or FIFO at which input has arrived since a frozen tree was described.
+fn describe_socket(opened: &Opened) -> Result<UnixSocketInfo, SaveError> {
+    let found = u32::try_from(opened.metadata.ino()).ok().and_then(sockets::unix_socket_by_inode);
+    found.ok_or_else(|| opened.obstacle("which this kernel does not describe (unix_diag)"))
+}
+
+fn save_options(opened: &Opened, own: &OwnedFd) -> Result<Vec<SocketOption>, SaveError> {
+    socket_options::read(own)
+        .map_err(|why| opened.obstacle(format_args!("whose options cannot be saved: {why}")))
+}
+
+/// Copies a socket's unread bytes from the first one on, and leaves its `SO_PEEK_OFF` as it was.
+fn peek(socket: &OwnedFd, options: &[SocketOption], buffer: &mut [u8]) -> Result<usize, SaveError> {
+    let offset = options.iter().find(|option| option.number == libc::SO_PEEK_OFF);
+    let set_offset = |value: &[u8]| sys::sockopt::set(socket.as_fd(), libc::SO_PEEK_OFF, value);
+    offset.iter().try_for_each(|_| set_offset(&(-1_i32).to_ne_bytes()))?;
+    let peeked = net::recv(socket, buffer, RecvFlags::PEEK | RecvFlags::DONTWAIT);
+    offset.iter().try_for_each(|offset| set_offset(&offset.value))?;
+    Ok(peeked?.0)
+}
+
+/// Returns the name of a listening socket, FIFO or watched file at which input has arrived since a frozen tree was described.
 pub(super) fn find_new_input<'a>(
     tree: &FrozenTree,
     description: &'a Description,
@@ -207,6 +254,9 @@ pub(super) fn find_new_input<'a>(
                     if to_usize(rustix::io::ioctl_fionread(own()?)?) != content.len() {
                         return Ok(Some(path));
                     }
+                }
+                Object::Inotify(ref watches) if !watches.is_empty() && !events(&own()?).is_empty() => {
+                    return Ok(Some(&description.files[watches[0].file].path));
                 }
                 _ => {}
             }
@@ -257,7 +307,17 @@ pub(super) fn save_epoll(opened: &Opened, outsiders: &Outsiders) -> Result<Objec
         .ok_or_else(|| opened.obstacle("which watches a descriptor that has been closed"))
 }
 
-fn check_unshared(opened: &Opened, outsiders: &Outsiders) -> Result<(), SaveError> {
+pub(super) fn check_fired_epoll_entries(tree: &Description) -> Result<(), SaveError> {
+    let mut fired = tree.fired_epoll_entries().into_iter();
+    match fired.find(|(_, target, _)| !tree.open_files[*target].object.can_be_made_ready()) {
+        Some((.., EpollEntry { fd, .. })) => Err(SaveError::obstacle(format!(
+            "its epoll entry for descriptor {fd} has fired with EPOLLONESHOT, which a restore cannot repeat"
+        ))),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn check_unshared(opened: &Opened, outsiders: &Outsiders) -> Result<(), SaveError> {
     let sharer = outsiders.sharer_of(&opened.link_text, (opened.pid.get(), opened.fd));
     sharer.map_or(Ok(()), |other| Err(opened.obstacle(format_args!("which {other} has open too"))))
 }
@@ -273,12 +333,12 @@ fn socket_name(address: SocketAddrAny) -> Option<SavedPath> {
     Some(PathBuf::from(OsString::from_vec(name)).into())
 }
 
-fn duplicate(opened: &Opened) -> Result<OwnedFd, SaveError> {
+pub(super) fn duplicate(opened: &Opened) -> Result<OwnedFd, SaveError> {
     Ok(pidfd::duplicate_fd(opened.pid, opened.fd)?)
 }
 
 fn events(fd: &OwnedFd) -> PollFlags {
-    let mut polled = [PollFd::new(fd, PollFlags::IN | PollFlags::RDHUP)];
+    let mut polled = [PollFd::new(fd, PollFlags::IN | PollFlags::PRI | PollFlags::RDHUP)];
     while poll(&mut polled, Some(&Timespec::default())) == Err(rustix::io::Errno::INTR) {}
     polled[0].revents()
 }

@@ -1,24 +1,25 @@
 //! Saves the descriptor tables of a tree, and decides which descriptors become the standard streams of its restore.
 
 use std::cmp::Ordering;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, Metadata};
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs::{self, FdInfo};
 use machine::runs::FileId;
-use machine::sys::kcmp;
+use machine::sys::{file_owner, kcmp};
 use rustix::fs::{Access, major, minor};
 
 use super::channels::{self, Channels};
 use super::files::FileTable;
 use super::outsiders::Outsiders;
 use super::tree::inner_id;
-use super::{Order, SaveError};
-use crate::description::{Description, Descriptor, Object, OpenFile, Writes};
+use super::{Order, SaveError, locks, notifiers};
+use crate::description::{Description, Descriptor, FileSignal, Lock, Object, OpenFile, Writes};
 use crate::listing::{self, Listing};
 use crate::ownership::is_own;
 
@@ -32,6 +33,8 @@ pub(super) struct Opened {
     pub(super) metadata: Metadata,
     pub(super) info: FdInfo,
     pub(super) flags: i32,
+    /// The locks that any process of the tree holds through it.
+    pub(super) locks: BTreeSet<Lock>,
 }
 
 impl Opened {
@@ -58,7 +61,7 @@ impl Opened {
         holder.map_or(Ok(()), |other| Err(self.obstacle(format_args!("which {other} has open too"))))
     }
 
-    fn link(&self) -> PathBuf {
+    pub(super) fn link(&self) -> PathBuf {
         format!("/proc/{}/fd/{}", self.pid, self.fd).into()
     }
 }
@@ -66,6 +69,7 @@ impl Opened {
 /// The descriptors of all processes.
 #[derive(Debug)]
 pub(super) struct DescriptorTables<'a> {
+    pids: &'a [LocalPid],
     order: &'a Order,
     outsiders: &'a Outsiders,
     opened: Vec<Opened>,
@@ -75,11 +79,11 @@ pub(super) struct DescriptorTables<'a> {
 impl<'a> DescriptorTables<'a> {
     /// Reads the descriptors of `pids`, which start with the program.
     pub(super) fn read(
-        pids: &[LocalPid],
+        pids: &'a [LocalPid],
         order: &'a Order,
         outsiders: &'a Outsiders,
     ) -> Result<Self, SaveError> {
-        let mut all = DescriptorTables { order, outsiders, opened: Vec::new(), tables: HashMap::new() };
+        let mut all = DescriptorTables { pids, order, outsiders, opened: Vec::new(), tables: HashMap::new() };
         let mut by_link_text: HashMap<PathBuf, Vec<usize>> = HashMap::new();
         for &pid in pids {
             let mut listed = procfs::try_descriptors(pid)?.collect::<io::Result<Vec<_>>>()?;
@@ -87,11 +91,15 @@ impl<'a> DescriptorTables<'a> {
             for (fd, link) in listed {
                 let (link_text, info) = (fs::read_link(&link)?, FdInfo::read(pid, fd)?);
                 let flags = info.flags().ok_or(io::Error::from(io::ErrorKind::InvalidData))?;
-                // Another process could take the lock, and change what it protects, before the restore.
-                if info.lines("lock").next().is_some() && locked_process(&link_text).is_none() {
-                    return Err(SaveError::obstacle(format!("it holds a lock on {}", link_text.display()))
-                        .in_process(pid));
-                }
+                let held = if locked_process(&link_text).is_some() {
+                    Some(Vec::new())
+                } else {
+                    locks::read(pid, &info)
+                };
+                let held = held.ok_or_else(|| {
+                    SaveError::obstacle(format!("it holds a lease on {}", link_text.display()))
+                        .in_process(pid)
+                })?;
                 let mut compared = Ok(());
                 let namesakes = by_link_text.entry(link_text.clone()).or_default();
                 let position = namesakes.binary_search_by(|index| {
@@ -106,8 +114,17 @@ impl<'a> DescriptorTables<'a> {
                 if let Err(at) = position {
                     namesakes.insert(at, open_file);
                     let (metadata, flags) = (fs::metadata(&link)?, flags & !libc::O_CLOEXEC);
-                    all.opened.push(Opened { pid, fd, link_text, metadata, info, flags });
+                    all.opened.push(Opened {
+                        pid,
+                        fd,
+                        link_text,
+                        metadata,
+                        info,
+                        flags,
+                        locks: BTreeSet::new(),
+                    });
                 }
+                all.opened[open_file].locks.extend(held);
                 let closes_on_exec = flags & libc::O_CLOEXEC != 0;
                 all.tables.entry(pid).or_default().push(Descriptor {
                     number: fd.unsigned_abs(),
@@ -125,7 +142,8 @@ impl<'a> DescriptorTables<'a> {
         files: &mut FileTable<'_>,
         description: &mut Description,
     ) -> Result<HashMap<LocalPid, Vec<Descriptor>>, SaveError> {
-        let (mut channels, mut reasons) = (Channels::new(&self.opened, self.outsiders), Vec::new());
+        let (mut channels, mut reasons) =
+            (Channels::new(&self.opened, self.pids, self.outsiders), Vec::new());
         let mut objects: Vec<_> =
             self.opened.iter().map(|opened| self.save_object(opened, files, &mut channels)).collect();
         let streams = self.standard_streams(&objects);
@@ -152,9 +170,10 @@ impl<'a> DescriptorTables<'a> {
         }
         for (opened, object) in self.opened.iter().zip(objects) {
             match object
+                .and_then(|object| self.describe(opened, object))
                 .map_err(|error| error.about(format_args!("descriptor {}", opened.fd)).in_process(opened.pid))
             {
-                Ok(object) => description.open_files.push(OpenFile { flags: opened.flags, object }),
+                Ok(open) => description.open_files.push(open),
                 Err(SaveError::Obstacles(more)) => reasons.extend(more),
                 Err(error) => return Err(error),
             }
@@ -166,11 +185,46 @@ impl<'a> DescriptorTables<'a> {
         Ok(self.separate_streams(description))
     }
 
+    /// Adds what any kind of open file can have. An obstacle here must not turn it into a standard stream.
+    fn describe(&self, opened: &Opened, object: Object) -> Result<OpenFile, SaveError> {
+        locks::check(opened, &object, self.outsiders)?;
+        let signal = self.save_signal(opened, matches!(object, Object::Stream(_)))?;
+        let signal = Some(signal).filter(|signal| *signal != FileSignal::default());
+        Ok(OpenFile { flags: opened.flags, object, locks: opened.locks.clone(), signal })
+    }
+
+    fn save_signal(&self, opened: &Opened, is_replaced: bool) -> Result<FileSignal, SaveError> {
+        if opened.flags & libc::O_PATH != 0 {
+            return Ok(FileSignal::default());
+        }
+        let own = channels::duplicate(opened)?;
+        let (receiver, number) = (file_owner::receiver(own.as_fd())?, file_owner::signal(own.as_fd())?);
+        let in_tree = receiver.and_then(|(kind, id)| {
+            let task = LocalPid::new(id);
+            let inner = inner_id(task, "NSpid")
+                .filter(|_| self.pids.iter().any(|pid| procfs::has_thread(pid, task)))?;
+            (kind != file_owner::F_OWNER_PGRP || inner_id(task, "NSpgid") == Some(inner))
+                .then_some((kind, HomePid::new(inner)))
+        });
+        match receiver {
+            _ if is_replaced && (in_tree.is_none() || opened.flags & libc::O_ASYNC == 0) => {
+                Ok(FileSignal::default())
+            }
+            _ if is_replaced => Err(opened.obstacle("which sends signals (O_ASYNC)")),
+            Some(_) if opened.metadata.is_dir() => Err(opened.obstacle("which sends signals (F_NOTIFY)")),
+            Some(_) if in_tree.is_none() => {
+                Err(opened.obstacle("whose owner (F_SETOWN) is outside the tree"))
+            }
+            _ => Ok(FileSignal { receiver: in_tree, number }),
+        }
+    }
+
     /// Gives descriptors 0 to 2 streams of their own where they have shared one terminal or socket.
     fn separate_streams(mut self, description: &mut Description) -> HashMap<LocalPid, Vec<Descriptor>> {
         let of_program = self.tables.get(&self.order.program).cloned().unwrap_or_default();
         for own in of_program.iter().filter(|descriptor| descriptor.number < 3 && self.order.job.is_none()) {
-            let OpenFile { flags, object: Object::Stream(number) } = description.open_files[own.open_file]
+            let OpenFile { flags, object: Object::Stream(number), .. } =
+                description.open_files[own.open_file]
             else {
                 continue;
             };
@@ -181,7 +235,7 @@ impl<'a> DescriptorTables<'a> {
                     .flatten()
                     .filter(|one| (one.number, one.open_file) == (own.number, own.open_file));
                 same.for_each(|descriptor| descriptor.open_file = description.open_files.len());
-                description.open_files.push(OpenFile { flags, object: Object::Stream(own.number as usize) });
+                description.open_files.push(OpenFile::new(flags, Object::Stream(own.number as usize)));
             }
         }
         self.tables
@@ -247,6 +301,9 @@ impl<'a> DescriptorTables<'a> {
                 let mask = opened.info.value("sigmask").and_then(|mask| u64::from_str_radix(mask, 16).ok());
                 mask.map(Object::Signals).ok_or_else(|| opened.obstacle("whose signals are unknown"))
             }
+            Some("[timerfd]") => notifiers::save_timer(opened, self.outsiders),
+            Some("[pidfd]") => notifiers::save_pidfd(opened, self.pids),
+            Some("inotify") => notifiers::save_inotify(opened, &self.opened, files, self.outsiders),
             Some(_) => Err(opened.obstacle("which cannot be saved")),
             None if let Some(pid) = locked_process(&opened.link_text) => self.save_process_locks(opened, pid),
             None if kind.is_fifo() => channels.save_pipe(opened, files),

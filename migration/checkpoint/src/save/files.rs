@@ -13,14 +13,17 @@ use machine::procfs::{self, FdInfo, MapLine, MountLine};
 use machine::user_files::PathFd;
 use migration::travel::layout::is_jvm_perf_data;
 use migration::travel::shared;
-use rustix::fs::{Access, AtFlags, CWD, SealFlags, accessat, fcntl_get_seals, fstatfs, major, minor};
+use rustix::fs::{Access, AtFlags, CWD, accessat, fstatfs, major, minor};
 
 use super::SaveError;
 use super::outsiders::{MappedInode, Outsiders};
 use crate::content::{Store, Stores};
 use crate::description::{
-    Area, AreaOwner, Description, FileKind, Fingerprint, Ownership, SavedFile, SavedPath, Writes,
+    Area, AreaOwner, Description, FileKind, Fingerprint, Ownership, SavedFile, SavedPath, UnlinkedAttributes,
+    Writes,
 };
+use crate::ownership::is_own;
+use crate::unlinked::directories_for;
 
 /// The files that have been found so far. Their indices are those of [`Description::files`].
 #[derive(Debug)]
@@ -45,6 +48,9 @@ struct Entry {
     /// Set if the tree maps the file as shared memory.
     shared: Option<MappedInode>,
     is_mapped_writable: bool,
+    /// Set if the tree maps the file in any way.
+    mapped: Option<MappedInode>,
+    is_code: bool,
 }
 
 impl<'a> FileTable<'a> {
@@ -104,6 +110,8 @@ impl<'a> FileTable<'a> {
                 writes,
                 shared: None,
                 is_mapped_writable: false,
+                mapped: None,
+                is_code: false,
             });
             self.entries.len() - 1
         });
@@ -129,7 +137,17 @@ impl<'a> FileTable<'a> {
         let entry = &mut self.entries[index];
         entry.is_mapped_writable |= map.shared && map.is_writable();
         entry.shared = entry.shared.or(map.shared.then_some((map.device, map.inode)));
+        entry.mapped = Some((map.device, map.inode));
+        entry.is_code |= map.is_executable();
         Ok(index)
+    }
+
+    /// Iterates over the mapped files that are neither code nor the system's, each with its index and path.
+    pub(super) fn mapped_data(&self) -> impl Iterator<Item = (MappedInode, (usize, &Path))> {
+        self.entries.iter().enumerate().filter_map(|(index, entry)| {
+            let is_data = !entry.is_code && (entry.metadata.uid() != 0 || is_own(&entry.metadata));
+            Some((entry.mapped.filter(|_| is_data)?, (index, entry.path.as_deref()?)))
+        })
     }
 
     pub(super) fn add_executable(&mut self, pid: LocalPid) -> Result<usize, SaveError> {
@@ -156,9 +174,18 @@ impl<'a> FileTable<'a> {
             // Its owner may hold a lease, which must not make this wait.
             let open =
                 || File::options().read(true).custom_flags(libc::O_NONBLOCK).open(procfs::fd_path(handle));
+            let (shown, mut attributes) =
+                (path.clone().unwrap_or_else(|| without_deleted_suffix(link_text)), None);
             let kind = if path.is_none() {
                 let file = open()?;
                 entry.check_unlinked(&file, outsiders)?;
+                let found = attributes.insert(Box::new(UnlinkedAttributes::of(&file, &shown, metadata)?));
+                if found.may_be_linked && !can_create_near(self.root, &shown) {
+                    let name = link_text.display();
+                    return Err(SaveError::obstacle(format!(
+                        "it uses {name}, where its user can create no file any more"
+                    )));
+                }
                 let data = shared::data_ranges(&file, 0..u64::MAX)?;
                 let ranges = data.iter().map(|part| (part.start, part.end - part.start)).collect();
                 description.areas.push(Area { owner: AreaOwner::File(index), ranges });
@@ -181,8 +208,7 @@ impl<'a> FileTable<'a> {
                 outputs.extend(file.filter(|_| *writes != Writes::Never));
                 FileKind::Regular { fingerprint, writes: *writes }
             };
-            let path = path.clone().unwrap_or_else(|| without_deleted_suffix(link_text));
-            description.files.push(SavedFile { path: path.into(), kind });
+            description.files.push(SavedFile { path: shown.into(), kind, attributes });
         }
         Ok(outputs)
     }
@@ -211,10 +237,8 @@ impl Entry {
     /// Checks that a copy can replace a deleted file.
     fn check_unlinked(&self, file: &File, outsiders: &Outsiders) -> Result<(), SaveError> {
         let name = self.link_text.display();
-        let seals = fcntl_get_seals(file).unwrap_or(SealFlags::empty());
-        if seals.intersects(SealFlags::SHRINK | SealFlags::GROW | SealFlags::WRITE | SealFlags::FUTURE_WRITE)
-        {
-            return Err(SaveError::obstacle(format!("it uses {name}, which is sealed")));
+        if fstatfs(file)?.f_type == libc::HUGETLBFS_MAGIC {
+            return Err(SaveError::obstacle(format!("it uses {name}, which consists of huge pages")));
         }
         let is_mutable = self.writes != Writes::Never && !self.is_jvm_perf_data();
         let user = || {
@@ -225,7 +249,9 @@ impl Entry {
             let partner = || outsiders.partner_in(inode, &self.metadata, true);
             outsiders.holder_of(&self.link_text, &self.metadata).or_else(partner)
         };
-        match is_mutable.then(user).flatten() {
+        let is_followed = self.writes == Writes::Never && self.mapped.is_none();
+        let writer = || is_followed.then(|| outsiders.writer_of(&self.link_text, &self.metadata)).flatten();
+        match is_mutable.then(user).flatten().or_else(writer) {
             Some(other) => Err(SaveError::obstacle(format!("it shares {name} with {other}"))),
             None => Ok(()),
         }
@@ -233,12 +259,18 @@ impl Entry {
 }
 
 /// Returns the device of a file's mount, under which `/proc/PID/maps` lists it. On btrfs, stat(2) gives another.
-fn listed_device(file: &File) -> Option<[u32; 2]> {
+pub(super) fn listed_device(file: &impl AsRawFd) -> Option<[u32; 2]> {
     let id: u64 = FdInfo::read("self", file.as_raw_fd()).ok()?.value("mnt_id")?.parse().ok()?;
     let table = procfs::mount_table("self").ok()?;
     let (major, minor) =
         str::from_utf8(MountLine::all(&table).find(|mount| mount.id == id)?.device).ok()?.split_once(':')?;
     Some([major.parse().ok()?, minor.parse().ok()?])
+}
+
+fn can_create_near(root: &PathFd, path: &Path) -> bool {
+    let access = Access::WRITE_OK | Access::EXEC_OK;
+    directories_for(path, |directory| root.open_in_root(directory))
+        .any(|directory| accessat(CWD, directory.proc_fd_path(), access, AtFlags::EACCESS).is_ok())
 }
 
 fn is_on_network(file: &File) -> bool {

@@ -15,8 +15,11 @@ use migration::process::memory::open_memory;
 use migration::process::tracee::Waiter;
 use migration::vdso;
 
+use super::channels::check_fired_epoll_entries;
 use super::descriptors::DescriptorTables;
 use super::files::FileTable;
+use super::locks::{check_locks_of_mappings, check_mutexes};
+use super::notifiers::check_disarmed_timers;
 use super::outsiders::Outsiders;
 use super::semaphores::SemaphoreSets;
 use super::temporary::History;
@@ -90,7 +93,11 @@ pub(super) fn inspect(
         };
         description.processes.push(Process { position, name: procfs::command(pid)?, life });
     }
+    check_locks_of_mappings(&files, &description, &live)?;
     let outputs = files.save(&mut description, &mut stores, &outsiders)?;
+    check_mutexes(&description, order)?;
+    check_fired_epoll_entries(&description)?;
+    check_disarmed_timers(tree, &description)?;
     let history = History::of(&live, description.origin.started_unix_ms);
     Ok(Inspection { description, stores, history, outputs })
 }

@@ -43,9 +43,15 @@ impl Outsiders {
 
     /// Returns a process that has this inode open. `link_text` is how `/proc` names it.
     pub(super) fn holder_of(&self, link_text: &Path, metadata: &Metadata) -> Option<Outsider> {
+        self.find_descriptor(link_text, |descriptor| leads_to(descriptor, metadata))
+    }
+
+    /// Like [`Outsiders::holder_of`], for a process that has it open for writing.
+    pub(super) fn writer_of(&self, link_text: &Path, metadata: &Metadata) -> Option<Outsider> {
         self.find_descriptor(link_text, |(pid, fd)| {
-            let found = fs::metadata(format!("/proc/{pid}/fd/{fd}"));
-            found.is_ok_and(|found| (found.dev(), found.ino()) == (metadata.dev(), metadata.ino()))
+            let flags = procfs::FdInfo::read(pid, fd).ok().and_then(|info| info.flags());
+            flags.is_some_and(|flags| flags & libc::O_ACCMODE != libc::O_RDONLY)
+                && leads_to((pid, fd), metadata)
         })
     }
 
@@ -89,6 +95,11 @@ impl Outsiders {
             .find(|descriptor| is_same(*descriptor))
             .map(|(pid, _)| Outsider(pid))
     }
+}
+
+fn leads_to((pid, fd): (u32, i32), file: &Metadata) -> bool {
+    let found = fs::metadata(format!("/proc/{pid}/fd/{fd}"));
+    found.is_ok_and(|found| (found.dev(), found.ino()) == (file.dev(), file.ino()))
 }
 
 fn own_uid() -> u32 {

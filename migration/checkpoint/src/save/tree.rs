@@ -254,5 +254,11 @@ pub(super) fn inner_id(task: LocalPid, key: &str) -> Option<u32> {
     procfs::status_value(&task.to_string(), key).ok()?.split_whitespace().next_back()?.parse().ok()
 }
 
+/// Returns the ID by which a process knows itself, if it is one of `members`.
+pub(super) fn member_id(members: &[LocalPid], pid: u32) -> Option<HomePid> {
+    let member = members.iter().find(|member| member.get() == pid)?;
+    inner_id(*member, "NSpid").map(HomePid::new)
+}
+
 const PASSES_MAX: usize = 1000;
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);

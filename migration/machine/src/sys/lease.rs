@@ -10,6 +10,7 @@ use rustix::process::geteuid;
 
 pub use self::open_delay::protect_roots_writers;
 use self::open_delay::with_opens_delayed;
+use super::file_owner::F_SETSIG;
 use super::{Errno, check, confine};
 
 /// Takes a read lease, which ends when the file is closed. This process gets SIGIO when a writer arrives, and must
@@ -97,6 +98,3 @@ pub fn is_intact(file: BorrowedFd<'_>) -> bool {
     // SAFETY: the command takes no argument.
     unsafe { libc::fcntl(file.as_raw_fd(), libc::F_GETLEASE) == libc::F_RDLCK }
 }
-
-/// The fcntl(2) command that selects the signal for a broken lease, which the libc crate lacks.
-const F_SETSIG: i32 = 10;

@@ -10,6 +10,7 @@ pub mod confine;
 pub mod epoll;
 pub mod fanotify;
 pub mod fds;
+pub mod file_owner;
 pub mod inherited;
 pub mod kcmp;
 pub mod kernel;

@@ -25,9 +25,18 @@ pub fn refuse_passed_fds(socket: BorrowedFd<'_>) {
 
 /// Sets a `SOL_SOCKET` option whose value is an `int`.
 pub(super) fn set_int(socket: BorrowedFd<'_>, option: i32, value: libc::c_int) -> Result<(), Errno> {
-    let (socket, value) = (socket.as_raw_fd(), (&raw const value).cast());
-    // SAFETY: the kernel reads the four bytes of the argument.
-    check(unsafe { libc::setsockopt(socket, libc::SOL_SOCKET, option, value, 4) }).map(drop)
+    set(socket, option, &value.to_ne_bytes())
+}
+
+/// Sets a `SOL_SOCKET` option.
+///
+/// # Errors
+/// Returns the errno of `setsockopt`.
+pub fn set(socket: BorrowedFd<'_>, option: i32, value: &[u8]) -> Result<(), Errno> {
+    let length = u32::try_from(value.len()).unwrap_or(0);
+    let (socket, value) = (socket.as_raw_fd(), value.as_ptr().cast());
+    // SAFETY: the kernel reads at most `length` bytes of the slice. No option of this level makes it write.
+    check(unsafe { libc::setsockopt(socket, libc::SOL_SOCKET, option, value, length) }).map(drop)
 }
 
 /// The socket option that allows or refuses passed descriptors, from asm-generic/socket.h.

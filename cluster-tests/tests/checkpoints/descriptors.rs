@@ -1,0 +1,162 @@
+//! The state of sockets, deleted files, epoll entries, file locks and notifiers.
+
+use cluster_tests::lab::{Lab, RunningProgram};
+use cluster_tests::support::by_tier;
+
+use super::commands::{restore, stop, take_pid};
+use super::{assert_fails, attempt, node_with_pause_at, while_paused};
+use crate::workers::observe::wait_timeout;
+use crate::workers::shell::Shell;
+
+pub(super) fn are_exact_or_refused() {
+    let lab = node_with_pause_at();
+    // A refusal takes 2 s of waiting.
+    std::thread::scope(|scope| {
+        scope.spawn(|| refusals(&with_scripts(&lab, "refusals")));
+        real_programs(&with_scripts(&lab, "programs"));
+    });
+    state_is_native(&with_scripts(&lab, "state"));
+    locks_of_others(&with_scripts(&lab, "others"));
+    a_newer_database_is_left_alone(&with_scripts(&lab, "database"));
+    a_mutex_needs_consent(&with_scripts(&lab, "mutex"));
+}
+
+/// The program is restored with its own PIDs, and from a checkpoint of that in a PID namespace.
+fn state_is_native(shell: &Shell<'_>) {
+    // A later child would inherit the ends that `one_shots` closes.
+    let checks = "sockets deleted_files notifiers locks one_shots";
+    let native = shell.finish(start(shell, checks));
+    shell.run("rm stop sockets.pid");
+    let original = start(shell, checks);
+    let pid = original.pid();
+    stop(shell, original, "saved");
+    stop(shell, restore(shell, "saved"), "again");
+    assert_eq!(shell.finish(restore(shell, "again")), native);
+    shell.run("truncate -s 0 watched");
+    take_pid(shell, pid);
+    assert_eq!(shell.run("homing restore again"), native);
+}
+
+fn refusals(shell: &Shell<'_>) {
+    shell.write("shared", "data");
+    let programs = [
+        (start(shell, "rebound"), "bound again"),
+        (start(shell, "lock_of_a_mapping"), "a lock that none of its descriptors holds"),
+        (start(shell, "lease"), "holds a lease"),
+        (start(shell, "watched_directory"), "watches more than"),
+        (
+            shell.start("sh -c 'exec 3>>shared; flock 3; exec idle holder 1'"),
+            "which it has locked, and which process",
+        ),
+    ];
+    let rival = shell.start("sh -c 'exec idle rival 1 3<shared'");
+    let job = shell.submit("--cpus 0 -- flock mutex idle job 1");
+    for name in ["holder", "rival", "job"] {
+        shell.pid(name);
+    }
+    std::thread::scope(|scope| {
+        for (running, reason) in &programs {
+            let line = format!("homing checkpoint --stop {} saved", running.pid());
+            scope.spawn(move || assert_fails(shell, &line, 6, reason));
+        }
+        assert_fails(shell, &format!("homing suspend {job}"), 6, "another program could take unnoticed");
+    });
+    for running in programs.into_iter().map(|(running, _)| running).chain([rival]) {
+        shell.finish(running);
+    }
+    assert_eq!(shell.wait(&job), 0);
+}
+
+fn real_programs(shell: &Shell<'_>) {
+    shell.write("follow", FOLLOW);
+    let jobs = [
+        ("sqlite", "python3 writer.py sqlite rows.db"),
+        ("h5py", "python3 writer.py h5py rows.h5"),
+        ("follow", "bash follow"),
+    ];
+    let jobs = jobs.map(|(name, command)| (name, shell.submit(&format!("--cpus 0 -- {command}"))));
+    for (name, id) in &jobs {
+        shell.pid(name);
+        for _ in 0..by_tier(2, 5, 20) {
+            shell.run(&format!("homing suspend {id}"));
+            shell.run(&format!("homing resume {id}"));
+        }
+    }
+    shell.stop();
+    for (name, id) in jobs {
+        assert_eq!((shell.wait(&id), shell.run(&format!("homing logs {id}"))), (0, "exact".into()), "{name}");
+    }
+}
+
+fn locks_of_others(shell: &Shell<'_>) {
+    stop(shell, start(shell, "locks"), "saved");
+    for (script, file) in
+        [("fcntl.flock(file, fcntl.LOCK_SH)", "whole"), ("fcntl.lockf(file, fcntl.LOCK_SH, 1, 9)", "ranges")]
+    {
+        let script = format!(
+            "import fcntl, os; file = os.open('{file}', 0); {script}; os.system('homing restore saved')"
+        );
+        let output = attempt(shell, &format!("python3 -c \"{script}\""));
+        let reason = String::from_utf8_lossy(&output.stderr);
+        assert!(reason.contains("another program has locked") && reason.contains(file), "{reason}");
+    }
+
+    // The other program comes and goes after the restore has checked the files.
+    let restoring =
+        shell.start(&format!("pause_at paused {} '' -- homing restore --truncate saved", libc::SYS_ptrace));
+    while_paused(shell, || _ = shell.run("flock -n whole sh -c 'printf more >>whole'"));
+    let refused = restoring.finish(wait_timeout()).unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("whole has grown"), "{refused:?}");
+    assert_eq!((refused.code, shell.read("whole")), (125, "datamore".into()));
+    shell.run("truncate -s 4 whole");
+    shell.finish(restore(shell, "saved"));
+}
+
+/// The journal is a temporary file, which the other program deletes. The old one would undo that program's change.
+fn a_newer_database_is_left_alone(shell: &Shell<'_>) {
+    let original = shell.start("python3 writer.py sqlite /tmp/rows.db");
+    shell.pid("sqlite");
+    stop(shell, original, "saved");
+    let execute = |statement: &str| {
+        let connect = "import sqlite3; it = sqlite3.connect('/tmp/rows.db', isolation_level=None)";
+        shell.run(&format!(
+            "python3 -c \"{connect}; print(it.execute('{statement}').fetchall()); it.close()\""
+        ))
+    };
+    execute("delete from rows");
+    assert_fails(shell, "homing restore saved", 125, "/tmp/rows.db has");
+    shell.run("test ! -e /tmp/rows.db-wal");
+    assert_eq!(execute("select count(*) from rows"), "[(0,)]");
+}
+
+fn a_mutex_needs_consent(shell: &Shell<'_>) {
+    let original = shell.start("flock mutex idle holder 1");
+    shell.pid("holder");
+    stop(shell, original, "saved");
+    assert_fails(shell, "homing restore saved", 125, "mutex (the program held its lock");
+    let restored = restore(shell, "--ignore-missing saved");
+    assert_eq!(attempt(shell, "flock -n mutex true").code, 1);
+    shell.finish(restored);
+}
+
+fn with_scripts<'a>(lab: &'a Lab, name: &str) -> Shell<'a> {
+    let shell = Shell::new(lab, name);
+    shell.write("descriptors.py", include_str!("../../programs/checkpoints/descriptors.py"));
+    shell.write("writer.py", include_str!("../../programs/checkpoints/writer.py"));
+    shell
+}
+
+fn start(shell: &Shell<'_>, checks: &str) -> RunningProgram {
+    let running = shell.start(&format!("python3 descriptors.py {checks}"));
+    shell.pid(checks.split(' ').next().unwrap());
+    running
+}
+
+/// `tail -f` follows a log that its shell writes.
+const FOLLOW: &str = r#"exec 3>log
+tail -f -n +1 log >copy &
+until grep -qs "^inotify" /proc/$!/fdinfo/*; do sleep 0.01; done
+echo $$ >follow.pid
+until [ -e stop ]; do echo $((++count)) >&3; sleep 0.02; done
+until cmp -s log copy; do sleep 0.01; done
+kill $! && echo exact"#;

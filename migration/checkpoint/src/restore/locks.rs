@@ -1,0 +1,105 @@
+//! Takes a tree's file locks again.
+//!
+//! Another program may have had them since the checkpoint, and may take them at any moment until the tree has them. So the
+//! files are compared once more after that. The restore never waits for a lock.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+
+use machine::pid::HomePid;
+use machine::sys::Errno;
+use machine::user_files::PathFd;
+use nix::fcntl::{FcntlArg, fcntl};
+use rustix::fs::{FlockOperation, OFlags, flock};
+
+use super::RestoreError;
+use super::files::{FileState, file_error};
+use super::process::EmptyProcess;
+use crate::description::{Description, Lock, LockKind, SavedFile};
+
+/// Fails if another program has changed a locked file, or holds a lock of the tree. This must precede the creation of any
+/// file: an old journal beside a database that has changed since would corrupt it.
+pub(super) fn check_unused(tree: &Description) -> Result<(), RestoreError> {
+    let mut by_file: BTreeMap<usize, BTreeSet<&Lock>> = BTreeMap::new();
+    for (file, lock) in tree.locks().filter(|(file, _)| tree.files[*file].is_needed()) {
+        by_file.entry(file).or_default().insert(lock);
+    }
+    let describe_change = |file: &SavedFile| match tree.state_of(file) {
+        FileState::Unchanged => None,
+        // It may be a temporary file.
+        FileState::Unreadable(error) if error.kind() == io::ErrorKind::NotFound => None,
+        state => Some(state.describe(file.path.as_path())),
+    };
+    let changed: Vec<String> =
+        by_file.keys().filter_map(|file| describe_change(&tree.files[*file])).collect();
+    if !changed.is_empty() {
+        return Err(RestoreError::ChangedFiles(changed));
+    }
+    for (file, locks) in by_file {
+        let path = &tree.files[file].path;
+        let found = PathFd::locate(path.as_path()).ok();
+        let found = found.filter(|found| found.metadata().is_file() || found.metadata().is_dir());
+        let opened = found.and_then(|found| found.reopen(OFlags::RDONLY | OFlags::NONBLOCK).ok());
+        if opened.is_some_and(|opened| locks.iter().any(|lock| lock.is_contested(&opened))) {
+            return Err(RestoreError::Locked(path.to_string()));
+        }
+    }
+    Ok(())
+}
+
+/// Lets the process `pid` take its locks through descriptor `fd`. It must not close any descriptor of that file afterwards.
+/// The locks of the open file itself are taken only if it `is_first`.
+pub(super) fn take(
+    process: &mut EmptyProcess<'_>,
+    (pid, fd, is_first): (HomePid, u32, bool),
+    locks: &BTreeSet<Lock>,
+    file: &SavedFile,
+) -> Result<(), RestoreError> {
+    let (leader, fd) = (&mut process.leader, u64::from(fd));
+    let at = leader.reserved_region.scratch_address();
+    for lock in locks {
+        let (nr, command) = match lock.kind {
+            LockKind::Process(holder) if holder == pid => (libc::SYS_fcntl, libc::F_SETLK),
+            LockKind::OpenFile if is_first => (libc::SYS_fcntl, libc::F_OFD_SETLK),
+            LockKind::Flock if is_first => (
+                libc::SYS_flock,
+                libc::LOCK_NB | if lock.is_exclusive { libc::LOCK_EX } else { libc::LOCK_SH },
+            ),
+            _ => continue,
+        };
+        // A `struct flock`.
+        leader.write_scratch_words(&[lock.mode().unsigned_abs().into(), lock.start, lock.length, 0])?;
+        match leader.remote.call(nr, [fd, command.unsigned_abs().into(), at])? {
+            Ok(_) => {}
+            Err(Errno(libc::EAGAIN | libc::EACCES)) => {
+                return Err(RestoreError::Locked(file.path.to_string()));
+            }
+            Err(errno) => return Err(file_error("lock", file.path.as_path())(errno.into())),
+        }
+    }
+    Ok(())
+}
+
+impl Lock {
+    #[expect(clippy::cast_possible_truncation, reason = "the constants are below 4")]
+    fn mode(&self) -> i16 {
+        (if self.is_exclusive { libc::F_WRLCK } else { libc::F_RDLCK }) as i16
+    }
+
+    /// Returns whether another program is known to hold a lock that excludes this one.
+    fn is_contested(&self, file: &File) -> bool {
+        if self.kind == LockKind::Flock {
+            // There is no other way to ask. Closing the file releases the lock.
+            let operation = if self.is_exclusive {
+                FlockOperation::NonBlockingLockExclusive
+            } else {
+                FlockOperation::NonBlockingLockShared
+            };
+            return flock(file, operation) == Err(rustix::io::Errno::WOULDBLOCK);
+        }
+        let (l_start, l_len) = (self.start.cast_signed(), self.length.cast_signed());
+        let mut range = libc::flock { l_type: self.mode(), l_whence: 0, l_start, l_len, l_pid: 0 };
+        fcntl(file, FcntlArg::F_OFD_GETLK(&mut range)).is_ok() && i32::from(range.l_type) != libc::F_UNLCK
+    }
+}

@@ -1,0 +1,131 @@
+//! Saves the file locks of a tree. Killing the tree releases them, so none may be of interest to another process.
+
+use std::collections::HashMap;
+
+use machine::pid::{HomePid, LocalPid};
+use machine::procfs::{self, FdInfo};
+
+use super::descriptors::Opened;
+use super::files::FileTable;
+use super::outsiders::{MappedInode, Outsiders};
+use super::tree::inner_id;
+use super::{Order, SaveError};
+use crate::description::{Description, Lock, LockKind, Object};
+
+/// A line of `/proc/locks`; see proc_locks(5).
+struct LockLine<'a> {
+    kind: &'a str,
+    is_exclusive: bool,
+    /// The process that has taken the lock, if the kernel records it.
+    pid: Option<u32>,
+    inode: MappedInode,
+    start: u64,
+    length: u64,
+}
+
+impl LockLine<'_> {
+    fn parse(line: &str) -> Option<LockLine<'_>> {
+        let [_, kind, _, mode, pid, file, first, last] = line.split_whitespace().collect::<Vec<_>>()[..]
+        else {
+            return None;
+        };
+        let [major, minor, inode] = file.split(':').collect::<Vec<_>>()[..] else { return None };
+        let (start, hex) = (first.parse().ok()?, |text| u32::from_str_radix(text, 16).ok());
+        Some(LockLine {
+            kind,
+            is_exclusive: mode == "WRITE",
+            pid: pid.parse().ok(),
+            inode: ([hex(major)?, hex(minor)?], inode.parse().ok()?),
+            start,
+            length: if last == "EOF" { 0 } else { last.parse::<u64>().ok()?.checked_sub(start)? + 1 },
+        })
+    }
+}
+
+/// Returns the locks that a process holds through one descriptor, or `None` if one is of another kind, such as a lease.
+pub(super) fn read(pid: LocalPid, info: &FdInfo) -> Option<Vec<Lock>> {
+    let holder = info.has_posix_lock().then(|| inner_id(pid, "NSpid")).flatten();
+    let parse = |line: &str| {
+        let LockLine { kind, is_exclusive, start, length, .. } =
+            LockLine::parse(line.strip_prefix("lock:")?)?;
+        let kind = match kind {
+            "FLOCK" => LockKind::Flock,
+            "OFDLCK" => LockKind::OpenFile,
+            "POSIX" => LockKind::Process(HomePid::new(holder?)),
+            _ => return None,
+        };
+        Some(Lock { kind, is_exclusive, start, length })
+    };
+    info.lines("lock").map(parse).collect()
+}
+
+/// Checks that the locks of an open file are the tree's alone, and that no other process is about to use them.
+pub(super) fn check(opened: &Opened, object: &Object, outsiders: &Outsiders) -> Result<(), SaveError> {
+    if opened.locks.is_empty() {
+        return Ok(());
+    }
+    if !matches!(object, Object::File { .. }) {
+        return Err(opened.obstacle("which is locked, and which a restore would not open by its path"));
+    }
+    let Opened { link_text, metadata, .. } = opened;
+    // Any number of programs can read one input under shared locks.
+    let rival = if opened.locks.iter().any(|lock| lock.is_exclusive) {
+        outsiders.holder_of(link_text, metadata)
+    } else {
+        let sharer = || outsiders.sharer_of(link_text, (opened.pid.get(), opened.fd));
+        outsiders.writer_of(link_text, metadata).or_else(sharer)
+    };
+    rival.map_or(Ok(()), |other| {
+        Err(opened.obstacle(format_args!("which it has locked, and which {other} has open too")))
+    })
+}
+
+/// Checks that no lock is held by a mapping whose descriptor is closed. Only `/proc/locks` shows those.
+pub(super) fn check_locks_of_mappings(
+    files: &FileTable<'_>,
+    tree: &Description,
+    members: &[LocalPid],
+) -> Result<(), SaveError> {
+    let mapped: HashMap<_, _> = files.mapped_data().collect();
+    // Reading that file takes a grace period of RCU, and delays every lock on the machine.
+    if mapped.is_empty() {
+        return Ok(());
+    }
+    let mut known: HashMap<(usize, &str, u64), usize> = HashMap::new();
+    for (file, lock) in tree.locks() {
+        let kind = match lock.kind {
+            LockKind::Flock => "FLOCK",
+            LockKind::OpenFile => "OFDLCK",
+            LockKind::Process(_) => continue,
+        };
+        *known.entry((file, kind, lock.start)).or_default() += 1;
+    }
+    for lock in procfs::read_text("/proc/locks")?.lines().filter_map(LockLine::parse) {
+        // A user who can only read the file must not be able to prevent a checkpoint.
+        let may_be_own = match lock.kind {
+            "FLOCK" => lock.pid.is_some_and(|pid| members.contains(&LocalPid::new(pid))),
+            kind => kind == "OFDLCK" && lock.is_exclusive,
+        };
+        let Some((file, path)) = mapped.get(&lock.inode).filter(|_| may_be_own) else { continue };
+        match known.get_mut(&(*file, lock.kind, lock.start)) {
+            Some(count) if *count > 0 => *count -= 1,
+            _ => {
+                let path = path.display();
+                return Err(SaveError::obstacle(format!(
+                    "it maps {path}, which has a lock that none of its descriptors holds"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Refuses to release a job's mutex while the node keeps running. Another program could enter, and no restore would notice.
+pub(super) fn check_mutexes(tree: &Description, order: &Order) -> Result<(), SaveError> {
+    let is_avoidable = order.job.as_ref().is_some_and(|job| !job.precedes_reboot);
+    tree.mutex_files().next().filter(|_| is_avoidable).map_or(Ok(()), |path| {
+        Err(SaveError::obstacle(format!(
+            "it holds a lock on {path}, which another program could take unnoticed"
+        )))
+    })
+}
