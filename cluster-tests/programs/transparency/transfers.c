@@ -247,31 +247,21 @@ static void on_signal(int number)
 
 CASE(signal_ends_a_continued_transfer)
 {
-    struct transfer all[3][3];
-    int unread;
+    struct transfer all[3];
 
     make_pattern();
     is_ending = 1;
     NEED(sigaction(SIGUSR1, &(struct sigaction){.sa_handler = on_signal}, NULL) == 0);
-    NEED(sigaction(SIGUSR2, &(struct sigaction){.sa_handler = on_signal, .sa_flags = SA_RESTART}, NULL) == 0);
     for (int i = 0; i < 3; i++) {
-        for (struct transfer *it = all[i]; it < all[i] + 2; it++) {
-            *it = (struct transfer){.nr = SYS_recvfrom, .medium = UNIX, .bytes = 1000, .flags = MSG_WAITALL};
-            start(it);
-            advance(it, 300);
-        }
-        all[i][2] = (struct transfer){.nr = SYS_write, .medium = PIPE, .bytes = BYTES};
-        start(&all[i][2]);
-        while (ioctl(all[i][2].peer, FIONREAD, &unread) == 0 && unread < fcntl(all[i][2].peer, F_GETPIPE_SZ))
-            usleep(1000);
+        all[i] = (struct transfer){.nr = SYS_recvfrom, .medium = UNIX, .bytes = 1000, .flags = MSG_WAITALL};
+        start(&all[i]);
+        advance(&all[i], 300);
     }
     EVERYWHERE {
-        for (struct transfer *it = all[stop]; it < all[stop] + 3; it++) {
-            /* A handler that runs just before the call is restarted does not interrupt it. */
-            while (pthread_kill(it->thread, it == all[stop] ? SIGUSR1 : SIGUSR2), pthread_tryjoin_np(it->thread, NULL) != 0)
-                usleep(10000);
-            SHOW(it->result);
-        }
+        /* A handler that runs just before the call is restarted does not interrupt it. */
+        while (pthread_kill(all[stop].thread, SIGUSR1), pthread_tryjoin_np(all[stop].thread, NULL) != 0)
+            usleep(10000);
+        SHOW(all[stop].result);
     }
 }
 

@@ -32,7 +32,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     tests
         .on_namespaces("a_refusal_names_its_reason_and_harms_nothing", commands::refusals)
         .on_namespaces("a_restored_program_keeps_its_state", commands::restores)
-        .on_namespaces("input_settings_and_partial_writes_are_kept", settings::are_kept)
+        .on_namespaces("input_and_settings_are_kept", settings::are_kept)
         .on_namespaces("a_changed_listing_in_an_overlay_is_exact_or_refused", listings::in_overlay)
         .on_if_installed(
             &["mkfs.btrfs"],

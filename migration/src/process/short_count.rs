@@ -111,27 +111,6 @@ pub(crate) fn must_not_be_stopped(pid: LocalPid, nr: u64, args: &[u64; 6]) -> bo
     })
 }
 
-/// Returns the event that the rest of a blocking transfer waits for, if `poll` reports it exactly when a byte can move. It
-/// does not for a write to a socket or terminal, which can succeed or fail without `POLLOUT`.
-pub(super) fn awaited_event(pid: LocalPid, transfer: Transfer) -> Option<PollFlags> {
-    let flags = procfs::FdInfo::read(pid, low_i32(transfer.fd)).ok()?.flags()?;
-    if transfer.is_nonblocking || flags & libc::O_NONBLOCK != 0 || transfer.payload == Payload::Messages {
-        return None;
-    }
-    let path = format!("/proc/{pid}/fd/{}", low_i32(transfer.fd));
-    let file = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
-    match (transfer.kind, FileType::from_raw_mode(file.stx_mode.into())) {
-        (TransferKind::Write, FileType::Fifo) => Some(PollFlags::OUT),
-        (TransferKind::ReceiveAll, FileType::Socket) => {
-            let socket = duplicate(pid, transfer)?;
-            // The kernel restarts no call that has a timeout.
-            let has_timeout = sockopt::socket_timeout(&socket, sockopt::Timeout::Recv).ok()?.is_some();
-            (!has_timeout && receive_minimum(&socket)? <= 1).then_some(PollFlags::IN)
-        }
-        _ => None,
-    }
-}
-
 /// The memory that a transfer reads or writes.
 #[derive(Debug, Default)]
 pub(super) struct Buffers {
@@ -214,13 +193,9 @@ fn socket_waits_for_all(socket: &OwnedFd, transfer: Transfer, total: u64) -> Opt
         // On a stream the last message that was counted may be incomplete.
         return Some(!is_stream);
     }
-    Some(is_stream && (transfer.kind != TransferKind::Read || total <= receive_minimum(socket)?.into()))
-}
-
-fn receive_minimum(socket: &OwnedFd) -> Option<u32> {
     let mut minimum = [0; 4];
     machine::sys::sockopt::get(socket.as_fd(), libc::SO_RCVLOWAT, &mut minimum).ok()?;
-    Some(u32::from_ne_bytes(minimum))
+    Some(is_stream && (transfer.kind != TransferKind::Read || total <= u32::from_ne_bytes(minimum).into()))
 }
 
 fn duplicate(pid: LocalPid, transfer: Transfer) -> Option<OwnedFd> {
