@@ -11,10 +11,11 @@ use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::namespaces::{fork_child, wait_child};
 use machine::sys::{Errno, signal, spawn};
+use machine::user_files::Credentials;
 use migration::leave::freeze::FrozenProcess;
 use migration::process::call_site::RecoveryArea;
 use migration::process::tracee::Waiter;
-use rustix::process::{DumpableBehavior, geteuid, set_dumpable_behavior};
+use rustix::process::{DumpableBehavior, getegid, geteuid, set_dumpable_behavior};
 use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities, set_thread_res_uid};
 
 use super::SaveError;
@@ -45,7 +46,9 @@ pub(super) fn find_obstacle(
         let result = frozen
             .inject_in_thread(index, area, waiter, |remote| remote.call(libc::SYS_get_robust_list, args))?;
         if result != Err(Errno(libc::EFAULT)) {
-            return Ok(Some(RESTRICTED_REASON));
+            // The witness has the command's group, and the kernel compares those too.
+            let has_other_group = Credentials::of_process(frozen.pid)?.gid != getegid().as_raw();
+            return Ok(Some(if has_other_group { OTHER_GROUP_REASON } else { RESTRICTED_REASON }));
         }
     }
     Ok(None)
@@ -91,5 +94,8 @@ const INIT_PID: u32 = 1;
 
 const RESTRICTED_REASON: &str =
     "it is in a sandbox, such as Landlock's, that a restored program would not have";
+
+const OTHER_GROUP_REASON: &str =
+    "it has another primary group than this command, so a sandbox cannot be ruled out; use sg(1)";
 
 const MAY_BE_RESTRICTED_REASON: &str = "it has no_new_privs in a PID namespace, so it may be in a Landlock sandbox that a restored program would not have";
