@@ -4,9 +4,10 @@ use cluster_tests::lab::{Lab, RunningProgram};
 use cluster_tests::support::by_tier;
 
 use super::commands::{restore, stop, take_pid};
+use super::reboots::{reboot, shut_down};
 use super::{assert_fails, attempt, node_with_pause_at, while_paused};
-use crate::workers::observe::wait_timeout;
-use crate::workers::shell::Shell;
+use crate::workers::observe::{note, wait_timeout, wait_until};
+use crate::workers::shell::{ONE_CORE, Shell, cluster};
 
 pub(super) fn are_exact_or_refused() {
     let lab = node_with_pause_at();
@@ -19,6 +20,27 @@ pub(super) fn are_exact_or_refused() {
     locks_of_others(&with_scripts(&lab, "others"));
     a_newer_database_is_left_alone(&with_scripts(&lab, "database"));
     a_mutex_needs_consent(&with_scripts(&lab, "mutex"));
+}
+
+/// A job with a lock is not preempted, and one with a mutex survives a reboot.
+pub(super) fn locks_are_released_only_at_need() {
+    let mut lab = cluster(1, ONE_CORE);
+    let shell = Shell::on_disk(&lab, "need");
+    shell.write("locker", "echo data >data; exec 3<>data; flock 3; exec idle locker 1");
+    let locker = shell.submit("--preemptible --priority 10 -- bash locker");
+    let holder = shell.submit("--cpus 0 -- flock mutex idle holder 1");
+    for name in ["locker", "holder"] {
+        shell.pid(name);
+    }
+    let urgent = shell.submit("-- true");
+    wait_until(&lab, "the refusal", || note(&lab, &locker).contains("it holds a lock on"));
+    shut_down(&lab);
+    reboot(&mut lab);
+    let shell = Shell::on_disk(&lab, "need");
+    shell.stop();
+    assert_fails(&shell, &format!("homing resume {holder}"), 6, "the program held its lock");
+    shell.run(&format!("homing resume {holder}"));
+    assert_eq!([locker, holder, urgent].map(|id| shell.wait(&id)), [0; 3]);
 }
 
 /// The program is restored with its own PIDs, and from a checkpoint of that in a PID namespace.

@@ -71,6 +71,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         .on_namespaces("a_recreated_directory_of_another_user_holds_the_job", locks::in_a_recreated_directory)
         .on_namespaces("a_stalled_mount_delays_no_save_and_holds_the_job", locks::beside_a_stalled_mount)
         .on_namespaces("a_mount_that_hides_saved_files_holds_the_job", locks::behind_a_mount)
+        .on_namespaces("locks_are_released_only_at_need", descriptors::locks_are_released_only_at_need)
         .on_namespaces("only_roots_programs_hold_roots_jobs", locks::of_root)
         .on_namespaces("a_lock_that_is_released_during_a_shutdown_stays_so", locks::during_a_shutdown)
         .on_namespaces("what_a_job_restores_ends_with_it", in_job::ends_with_it)

@@ -18,7 +18,7 @@ use migration::vdso;
 use super::channels::check_fired_epoll_entries;
 use super::descriptors::DescriptorTables;
 use super::files::FileTable;
-use super::locks::{check_locks_of_mappings, check_mutexes};
+use super::locks::{check_locks_of_mappings, check_releasable};
 use super::notifiers::check_disarmed_timers;
 use super::outsiders::Outsiders;
 use super::semaphores::SemaphoreSets;
@@ -95,7 +95,7 @@ pub(super) fn inspect(
     }
     check_locks_of_mappings(&files, &description, &live)?;
     let outputs = files.save(&mut description, &mut stores, &outsiders)?;
-    check_mutexes(&description, order)?;
+    check_releasable(&description, order)?;
     check_fired_epoll_entries(&description)?;
     check_disarmed_timers(tree, &description)?;
     let history = History::of(&live, description.origin.started_unix_ms);

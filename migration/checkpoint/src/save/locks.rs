@@ -9,7 +9,7 @@ use super::descriptors::Opened;
 use super::files::FileTable;
 use super::outsiders::{MappedInode, Outsiders};
 use super::tree::inner_id;
-use super::{Order, SaveError};
+use super::{Order, ReleasableLocks, SaveError};
 use crate::description::{Description, Lock, LockKind, Object};
 
 /// A line of `/proc/locks`; see proc_locks(5).
@@ -120,10 +120,18 @@ pub(super) fn check_locks_of_mappings(
     Ok(())
 }
 
-/// Refuses to release a job's mutex while the node keeps running. Another program could enter, and no restore would notice.
-pub(super) fn check_mutexes(tree: &Description, order: &Order) -> Result<(), SaveError> {
-    let is_avoidable = order.job.as_ref().is_some_and(|job| !job.precedes_reboot);
-    tree.mutex_files().next().filter(|_| is_avoidable).map_or(Ok(()), |path| {
+/// Checks that a job's suspension may release its locks.
+pub(super) fn check_releasable(tree: &Description, order: &Order) -> Result<(), SaveError> {
+    let kept = match order.job.as_ref().map_or(ReleasableLocks::All, |job| job.releasable_locks) {
+        ReleasableLocks::None => tree
+            .locks()
+            .map(|(file, _)| &tree.files[file])
+            .find(|file| file.is_needed())
+            .map(|file| &file.path),
+        ReleasableLocks::OfData => tree.mutex_files().next(),
+        ReleasableLocks::All => None,
+    };
+    kept.map_or(Ok(()), |path| {
         Err(SaveError::obstacle(format!(
             "it holds a lock on {path}, which another program could take unnoticed"
         )))
