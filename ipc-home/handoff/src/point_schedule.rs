@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 pub enum PointNeed {
     /// The family is not covered.
     Uncovered,
-    /// The family has appended to a file, which cannot be undone once another process uses that file.
-    HasAppended,
+    /// The family has appended to a file since its point from this time, and might not write the same bytes again.
+    HasAppended(Instant),
     /// The family is covered by a point from this time, and a newer one would only save work.
     Refresh(Instant),
 }
@@ -96,7 +96,9 @@ impl PointSchedule {
     pub fn due_at(&self, need: PointNeed) -> Instant {
         self.not_before.max(match need {
             PointNeed::Uncovered => self.end_of_burst(self.quiet_time),
-            PointNeed::HasAppended => self.last_change_at + self.quiet_time.max(APPEND_QUIET_TIME),
+            PointNeed::HasAppended(taken_at) => (self.last_change_at
+                + self.quiet_time.max(APPEND_QUIET_TIME))
+            .min(taken_at + APPEND_INTERVAL_MAX),
             PointNeed::Refresh(taken_at) => taken_at.max(self.idle_at) + REFRESH_INTERVAL,
         })
     }
@@ -191,6 +193,9 @@ const TURN_WAIT_MAX: Duration = Duration::from_secs(1);
 /// A program that appends more often than this is a filter, whose output nobody usually reads yet.
 const APPEND_QUIET_TIME: Duration = Duration::from_secs(1);
 
+/// A program that never stops appending gets a point this often.
+const APPEND_INTERVAL_MAX: Duration = Duration::from_secs(30);
+
 /// A point has paid if it has covered this multiple of its cost.
 const USEFUL_LIFE_FACTOR: u32 = 10;
 
@@ -274,6 +279,21 @@ mod tests {
             }
         }
         assert_eq!(taken, [1, 3, 11]);
+    }
+
+    #[test]
+    fn a_family_that_appends_steadily_gets_a_point_twice_a_minute() {
+        let began = start();
+        let (mut schedule, mut taken) = (PointSchedule::new(began), vec![0]);
+        for time in (0..100_000).step_by(200) {
+            let (now, need) = (began + ms(time), PointNeed::HasAppended(began + ms(taken[taken.len() - 1])));
+            schedule.on_change(now);
+            if schedule.due_at(need) <= now && schedule.admit(now, need, SMALL) {
+                schedule.on_attempt(now, SMALL, ms(20), true);
+                taken.push(time);
+            }
+        }
+        assert_eq!(taken, [0, 30_000, 60_000, 90_000]);
     }
 
     #[test]

@@ -171,6 +171,11 @@ impl LayoutPlan {
 /// assigns a PID this large.
 pub(super) const FIRST_SHARED_OBJECT_ID: u32 = 1 << 30;
 
+/// Returns whether a PID field identifies a shared memory object.
+pub(super) fn is_shared_object(pid: HomePid) -> bool {
+    pid.get() >= FIRST_SHARED_OBJECT_ID
+}
+
 /// The receiver's acknowledgement that it has applied all memory messages before a `Barrier` or `FinalBarrier` barrier.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct BarrierAck {

@@ -381,8 +381,8 @@ pub(super) enum ToHome {
         bytes: u64,
         /// Its CPU time at this guest.
         cpu_time: Duration,
-        /// Whether the content of shared memory is here, which a recovery point cannot hold.
-        has_shared_memory: bool,
+        /// Whether more shared memory is here than a recovery point can hold.
+        has_large_shared_memory: bool,
     },
 }
 

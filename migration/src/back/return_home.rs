@@ -118,32 +118,7 @@ pub fn restore_and_detach(
     reserved_region: ReservedRegion,
     waiter: &Waiter,
 ) -> Result<(), BuildError> {
-    let pid = image.pid.to_local_at_home();
-    signals::move_signals_to_leader(&mut image)?;
-    let indices: HashMap<LocalPid, usize> =
-        image.threads.iter().map(|thread| thread.tid.to_local_at_home()).zip(0..).collect();
-    let mut restored = Vec::new();
-    for ShadowThread { tid, task } in shadows {
-        let remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
-        let mut restorer = ProcessRestorer { remote, memory: open_memory(pid)?, reserved_region };
-        if tid == pid {
-            // The deputy keeps its name, because the body does not see writes to `/proc/PID/comm`.
-            restorer.restore_process(&image, None, signals::signals_with_unchanged_action(&image)?)?;
-        }
-        let thread = &mut image.threads[*indices.get(&tid).ok_or(TraceError::Died(tid))?];
-        continue_transfer(pid, &mut restorer.remote, thread)?;
-        signals::dequeue_newer_signals(&mut restorer, thread)?;
-        if thread.robust_list.0 == 0 && ptrace::robust_list(tid).is_ok_and(|(head, _)| head != 0) {
-            robust_lists::register(&mut restorer.remote, 0)?;
-        }
-        restorer.restore_thread(image.pid, thread)?;
-        let (task, _) = finish_thread_restore(restorer, thread)?;
-        restored.push(task);
-    }
-    if !restored.is_empty() {
-        let leader = unmap_reserved_region(&image, restored.remove(0), reserved_region, waiter)?;
-        restored.insert(0, leader);
-    }
+    let mut restored = restore_threads(&mut image, shadows, reserved_region, waiter)?;
     // Clear `PTRACE_O_EXITKILL` on all threads first: a thread killed by another one cannot be detached, and must not
     // get a SIGKILL when this process exits.
     restored.iter().try_for_each(|task| task.set_options(BASE_PTRACE_OPTIONS))?;
@@ -165,6 +140,45 @@ pub fn restore_and_detach(
         }
     }
     Ok(())
+}
+
+/// Like [`restore_and_detach`], but returns the threads, which are still stopped.
+///
+/// # Errors
+/// As for that function.
+pub fn restore_threads(
+    image: &mut ProcessImage,
+    shadows: Vec<ShadowThread>,
+    reserved_region: ReservedRegion,
+    waiter: &Waiter,
+) -> Result<Vec<Stopped>, BuildError> {
+    let pid = image.pid.to_local_at_home();
+    signals::move_signals_to_leader(image)?;
+    let indices: HashMap<LocalPid, usize> =
+        image.threads.iter().map(|thread| thread.tid.to_local_at_home()).zip(0..).collect();
+    let mut restored = Vec::new();
+    for ShadowThread { tid, task } in shadows {
+        let remote = Injector::with_trap_code(waiter, task, reserved_region.code_address())?;
+        let mut restorer = ProcessRestorer { remote, memory: open_memory(pid)?, reserved_region };
+        if tid == pid {
+            // The deputy keeps its name, because the body does not see writes to `/proc/PID/comm`.
+            restorer.restore_process(image, None, signals::signals_with_unchanged_action(image)?)?;
+        }
+        let thread = &mut image.threads[*indices.get(&tid).ok_or(TraceError::Died(tid))?];
+        continue_transfer(pid, &mut restorer.remote, thread)?;
+        signals::dequeue_newer_signals(&mut restorer, thread)?;
+        if thread.robust_list.0 == 0 && ptrace::robust_list(tid).is_ok_and(|(head, _)| head != 0) {
+            robust_lists::register(&mut restorer.remote, 0)?;
+        }
+        restorer.restore_thread(image.pid, thread)?;
+        let (task, _) = finish_thread_restore(restorer, thread)?;
+        restored.push(task);
+    }
+    if !restored.is_empty() {
+        let leader = unmap_reserved_region(image, restored.remove(0), reserved_region, waiter)?;
+        restored.insert(0, leader);
+    }
+    Ok(restored)
 }
 
 /// Makes a thread finish the transfer of which its guest has forwarded only a part, if there is one. A receive that
@@ -190,11 +204,7 @@ pub fn unmap_reserved_region(
     waiter: &Waiter,
 ) -> Result<Stopped, BuildError> {
     let (pid, range) = (leader.tid(), reserved_region.range());
-    let missing = || io::Error::other("cannot find a syscall instruction in the program");
-    let at = match Vdso::read(pid)?.syscall_address() {
-        Some(at) => at,
-        None => find_syscall_instruction(pid, &range)?.ok_or_else(missing)?,
-    };
+    let at = syscall_instruction(pid, &range)?;
     // The registers may request a system call restart; `Injector::restore` puts them back exactly.
     let mut remote = Injector::with_bare_syscall(waiter, leader, at)?;
     // Every earlier injected call ends in a trap, which resets an ignored SIGTRAP to its default action.
@@ -207,6 +217,18 @@ pub fn unmap_reserved_region(
     let args = [range.start, range.end - range.start];
     remote.call_checked("unmapping the reserved region", libc::SYS_munmap, args)?;
     Ok(remote.restore()?)
+}
+
+/// Returns the address of a `syscall` instruction of a process outside `reserved`.
+///
+/// # Errors
+/// Fails if the process has died or has none.
+pub fn syscall_instruction(pid: LocalPid, reserved: &Range<u64>) -> Result<u64, BuildError> {
+    let missing = || io::Error::other("cannot find a syscall instruction in the program");
+    Ok(match Vdso::read(pid)?.syscall_address() {
+        Some(at) => at,
+        None => find_syscall_instruction(pid, reserved)?.ok_or_else(missing)?,
+    })
 }
 
 /// Finds a `syscall` instruction in the program's own code, for kernels without a vDSO.

@@ -31,13 +31,8 @@ pub(super) fn are_taken_back(backend: Backend) {
 pub(super) fn of_other_processes(backend: Backend) {
     let lab = cluster_with_input(backend);
     // What the other process keeps of the program's descriptors, and what it does.
-    let others = [
-        ("3<&- 4>&-", "cat output"),
-        ("3<&- 4>&- 5<output", "true"),
-        ("3<&-", "true"),
-        ("3<&-", "echo line >&4; exec 4>&-"),
-        ("4>&-", "head -c 1 <&3; exec 3<&-"),
-    ];
+    let others =
+        [("4>&-", "true"), ("3<&-", "echo line >&4; exec 4>&-"), ("4>&-", "head -c 1 <&3; exec 3<&-")];
     for (descriptors, other_use) in others {
         let line = format!(
             "exec 3<input 4>output
@@ -60,7 +55,7 @@ pub(super) fn of_a_busy_parent(backend: Backend) {
     let lab = cluster_with_input(backend);
     let filter = start_filter(
         &lab,
-        "exec >output; python3 -c \"$0\" <input & until [ -e stop ]; do sleep 0.05; done; wait",
+        "exec 3<input; python3 -c \"$0\" <&3 >output & until [ -e stop ]; do sleep 0.05; done; wait",
     );
     work_at_guest(&lab);
     let pid = String::from_utf8(lab.node(1).read_file("/tmp/pid").unwrap()).unwrap();
@@ -96,7 +91,7 @@ fn work_at_guest(lab: &Lab) {
     wait_for("half of the output", || output_bytes(lab) >= BYTES_AT_GUEST);
 }
 
-/// Returns the output's size without opening it, which would count as a use.
+/// Returns the output's size as another process sees it.
 fn output_bytes(lab: &Lab) -> u64 {
     let path = format!("/proc/{}/root/tmp/output", lab.node(1).init_pid());
     std::fs::metadata(path).map_or(0, |output| output.len())
@@ -126,5 +121,7 @@ while block := os.read(0, 4096):
             wait_for("stop")
     if count == 1:
         wait_for("go")
+        # File times cannot order the events of one clock tick.
+        time.sleep(0.05)
 print(sorted(os.listdir("/proc/self/fd")))
 "#;

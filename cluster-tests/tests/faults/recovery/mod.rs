@@ -2,6 +2,7 @@
 
 mod files;
 mod later_points;
+mod replay;
 mod users;
 
 use std::fs::{self, File};
@@ -29,9 +30,11 @@ pub(super) fn add_tests(tests: Tests) -> Tests {
         ("the_pages_of_a_useless_departure_are_freed", without_a_later_point),
         ("a_guest_can_be_lost_at_each_step_of_a_point", later_points::at_each_step),
         ("a_blocked_call_in_a_point_is_interrupted_by_a_signal", later_points::with_a_blocked_call),
-        ("a_recovery_takes_back_reads_and_appends", files::are_taken_back),
+        ("a_recovery_takes_back_reads_and_repeats_appends", files::are_taken_back),
+        ("a_recovery_undoes_nothing_that_others_can_have_seen", replay::is_exact_or_lost),
+        ("a_steady_writer_gets_new_points", replay::of_a_steady_writer),
         ("no_program_is_recovered_if_another_has_used_its_files", files::of_other_processes),
-        ("a_busy_parent_with_the_same_output_ends_coverage", files::of_a_busy_parent),
+        ("a_busy_parent_with_the_same_input_ends_coverage", files::of_a_busy_parent),
         ("a_run_a_job_or_an_agent_can_turn_recovery_off", users::turn_it_off),
         ("the_report_and_the_metrics_count_a_recovery", users::see_a_recovery),
         ("a_full_disk_only_ends_coverage", users::fill_the_disk),
@@ -173,10 +176,10 @@ const POINTS_DIR: &str = "/var/lib/homing";
 const ONLY_DEPARTURE_POINT: &[(&str, &str)] = &[("HOMING_FAIL", "points:every 3600000")];
 const RECOVERED: &str = "recovery from the loss of n2";
 
-/// Rewrites, maps and unmaps memory while a thread waits for input. It has no effect until the test causes one, and at
+/// Rewrites, maps and unmaps memory, and counts in a shared page, while a thread waits for input. It has no effect until the test causes one, and at
 /// last checks its memory against a repetition of all steps.
 const WORKER: &str = r#"
-import hashlib, os, signal, threading, time
+import hashlib, mmap, os, signal, threading, time
 def step(blocks, n):
     blocks[n % 32] = hashlib.sha256(blocks[(n - 1) % 32] + blocks[n % 32]).digest() * (5000 + n % 7 * 1000)
 def start():
@@ -186,8 +189,10 @@ def work_until(path):
     while not os.path.exists(path):
         step(blocks, steps)
         steps += 1
+        shared[0] = (shared[0] + 1) % 256
         time.sleep(0.02)
 blocks, steps, signals, received = start(), 0, [], []
+shared = mmap.mmap(-1, 4096)
 signal.signal(signal.SIGUSR1, lambda *_: signals.append(1))
 fifo = os.open("/tmp/input", os.O_RDWR)
 reader = threading.Thread(target=lambda: received.append(os.read(fifo, 1).decode()) or work_ended.wait())
@@ -202,5 +207,5 @@ reader.join()
 expected = start()
 for n in range(steps):
     step(expected, n)
-print(*received, len(signals), blocks == expected)
+print(*received, len(signals), blocks == expected and shared[0] == steps % 256)
 "#;

@@ -1,11 +1,12 @@
 //! Decides whether a family could continue from its recovery point.
 //!
-//! A family is *covered* until it has an *effect*: anything that home cannot take back. To others, a family that is
-//! recovered before that has only been slow. Until it is [rewound](rewind), [`Coverage`] is a state machine that sees
-//! the kernel only through [`Files`].
+//! A family is *covered* until it has an *effect*: anything that home can neither take back nor have it [repeat](replay).
+//! To others, a family that is recovered before that has only been slow. Until it is [rewound](rewind), [`Coverage`] is a
+//! state machine that sees the kernel only through [`Files`].
 
 mod home_files;
 mod operation;
+mod replay;
 mod rewind;
 #[cfg(test)]
 mod tests;
@@ -20,6 +21,7 @@ use rangemap::RangeSet;
 
 pub(super) use self::home_files::HomeFiles;
 use self::operation::{Operation, has_received_nothing};
+pub use self::replay::{Divergence, Replay};
 use self::undo_log::{Descriptor, Files, UndoLog};
 use super::calls::work::Work;
 
@@ -35,6 +37,8 @@ pub enum Uncovered {
     SharedFile,
     #[error("its changes to files cannot be undone")]
     UndoFailed,
+    #[error("its user cannot read a file to which it has appended since its recovery point")]
+    UnreadableOutput,
 }
 
 /// The effects and undoable changes of a family since its recovery point.
@@ -132,7 +136,7 @@ impl<F: Files> Coverage<F> {
         self.change_count
     }
 
-    /// Returns whether a recovery would have to truncate a file.
+    /// Returns whether a recovery would need a [`Replay`].
     #[must_use]
     pub fn has_appends(&self) -> bool {
         self.log.has_appends()
@@ -272,10 +276,7 @@ impl<F: Files> Coverage<F> {
             })
         };
         let mut idle = self.log.descriptions.iter().enumerate().filter(|(index, _)| !is_in_use(*index));
-        if self.verdict.is_ok()
-            && (!idle.all(|(_, description)| description.is_as_left(&mut self.files))
-                || self.files.has_seen_use())
-        {
+        if self.verdict.is_ok() && !idle.all(|(_, description)| description.is_as_left(&mut self.files)) {
             self.end_for(Uncovered::SharedFile);
         }
     }

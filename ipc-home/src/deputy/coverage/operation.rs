@@ -74,7 +74,7 @@ impl Operation {
         }
     }
 
-    fn of_call(nr: u32, args: &[u64; 6]) -> Operation {
+    pub(super) fn of_call(nr: u32, args: &[u64; 6]) -> Operation {
         let [fd, second, third] = [args[0], args[1], args[2]].map(low_i32);
         let open = |flags| {
             let is_read_only = flags & (libc::O_ACCMODE | libc::O_CREAT | libc::O_TRUNC) == 0;
@@ -119,10 +119,18 @@ impl Operation {
     }
 }
 
+/// Even `poll` and `select` can consume an event, such as a change of `/proc/self/mounts` or of a sysctl.
 fn returns_zero_without_events(nr: u32) -> bool {
     matches!(
         i64::from(nr),
-        libc::SYS_wait4 | libc::SYS_epoll_wait | libc::SYS_epoll_pwait | libc::SYS_epoll_pwait2
+        libc::SYS_wait4
+            | libc::SYS_epoll_wait
+            | libc::SYS_epoll_pwait
+            | libc::SYS_epoll_pwait2
+            | libc::SYS_poll
+            | libc::SYS_ppoll
+            | libc::SYS_select
+            | libc::SYS_pselect6
     )
 }
 

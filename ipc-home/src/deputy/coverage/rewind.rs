@@ -1,16 +1,14 @@
 //! Starts the coverage of a family at a recovery point, and returns its deputies to that point.
 
 use std::collections::HashMap;
-use std::os::fd::{AsFd, OwnedFd};
 
 use machine::pid::LocalPid;
 use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS, Registers};
-use machine::sys::{lease, pidfd};
 use migration::travel::image::{FamilyImage, ThreadImage};
 
 use super::operation::Operation;
-use super::undo_log::{Description, Descriptor};
-use super::{Coverage, Uncovered};
+use super::undo_log::Descriptor;
+use super::{Coverage, Replay, Uncovered};
 use crate::channels::protocol::ProcessFd;
 use crate::deputy::Deputy;
 use crate::deputy::calls::restart::restart_code_for_signal;
@@ -68,7 +66,6 @@ impl Deputy {
 impl Coverage {
     /// Covers the family from this point on. It must have left home with that image, or [fit it](Deputy::fit_point).
     pub fn start(&mut self, point: &FamilyImage) {
-        self.files.unwatch_all();
         self.restart(point);
     }
 
@@ -90,27 +87,24 @@ impl Coverage {
         self.check()
     }
 
-    /// Takes back what a [rewound](Coverage::rewind_to_point) family has done to files. Its own threads make the changes, so
-    /// they need no more rights than it has.
+    /// Takes back the offsets and descriptors of a [rewound](Coverage::rewind_to_point) family. Its own threads make the
+    /// changes, so they need no more rights than it has. Returns the replay that it needs if it has appended to files.
     ///
     /// # Errors
     /// Fails if another process has used one of the files, or if a call fails.
-    pub fn undo_file_changes(&mut self, threads: &mut Threads) -> Result<(), Uncovered> {
-        let _leases = self.lease_appended_files()?;
+    pub fn undo_file_changes(&mut self, threads: &mut Threads) -> Result<Option<Replay>, Uncovered> {
+        self.check_files();
+        self.check()?;
         let log = std::mem::take(&mut self.log);
-        for Description { descriptor, before, offset, appended_size } in log.descriptions {
-            if appended_size.is_some_and(|size| size != before.size) {
-                call_on(threads, descriptor, libc::SYS_ftruncate, [before.size, 0])
-                    .ok_or(Uncovered::UndoFailed)?;
-            }
+        let replay = Replay::of_appends(&log).map_err(|_| Uncovered::UnreadableOutput)?;
+        for file in log.descriptions.iter().filter(|file| file.offset != file.recovered_offset()) {
+            let offset = file.recovered_offset();
             // A relative seek shows whether another process has moved the offset since the check.
-            let target = match before.is_directory {
-                true => [before.offset, libc::SEEK_SET as u64],
-                false => [before.offset.wrapping_sub(offset), libc::SEEK_CUR as u64],
+            let target = match file.before.is_directory {
+                true => [offset, libc::SEEK_SET as u64],
+                false => [offset.wrapping_sub(file.offset), libc::SEEK_CUR as u64],
             };
-            if offset != before.offset
-                && call_on(threads, descriptor, libc::SYS_lseek, target) != Some(before.offset)
-            {
+            if call_on(threads, file.descriptor, libc::SYS_lseek, target) != Some(offset) {
                 return Err(Uncovered::UndoFailed);
             }
         }
@@ -118,33 +112,14 @@ impl Coverage {
             // The family may have closed it itself. A thread that has died fails its restoration.
             call_on(threads, descriptor, libc::SYS_close, [0, 0]);
         }
-        Ok(())
+        Ok(replay)
     }
 
-    /// Returns the descriptors whose offset or size a recovery would change.
+    /// Returns the descriptors whose offset a recovery would change.
     #[must_use]
     pub fn descriptors_to_undo(&self) -> Vec<ProcessFd> {
-        let changed = self.log.descriptions.iter().filter(|file| {
-            file.offset != file.before.offset
-                || file.appended_size.is_some_and(|size| size != file.before.size)
-        });
+        let changed = self.log.descriptions.iter().filter(|file| file.offset != file.recovered_offset());
         changed.map(|file| ProcessFd { pid: file.descriptor.pid.get(), fd: file.descriptor.fd }).collect()
-    }
-
-    /// Returns whether [`Coverage::undo_file_changes`] would succeed now. The family is no longer covered if not.
-    pub fn can_undo_file_changes(&mut self) -> bool {
-        self.lease_appended_files().is_ok()
-    }
-
-    /// Checks that no other process has used the family's files, and keeps others from opening those that it has written.
-    fn lease_appended_files(&mut self) -> Result<Vec<SoleAccess>, Uncovered> {
-        let appended = self.log.descriptions.iter().filter(|file| file.appended_size.is_some());
-        let leases: Option<Vec<_>> = appended.map(|file| SoleAccess::take(file.descriptor)).collect();
-        match leases {
-            Some(_) => self.check_files(),
-            None => self.end_for(Uncovered::SharedFile),
-        }
-        self.check().map(|()| leases.unwrap_or_default())
     }
 }
 
@@ -167,22 +142,5 @@ fn restart_code_of_blocked_call(pid: LocalPid, nr: u32, registers: &Registers) -
         Some(wait) if wait.timeout(&args).is_some() => ERESTARTNOHAND,
         Some(_) => ERESTARTSYS,
         None => restart_code_for_signal(nr, CallAttempt::Retry, || file_class(pid, args[0])),
-    }
-}
-
-/// A write lease, which proves that a file has only one open file description, and makes others wait to open it.
-struct SoleAccess(OwnedFd);
-
-impl SoleAccess {
-    fn take(Descriptor { pid, fd }: Descriptor) -> Option<SoleAccess> {
-        let file = pidfd::duplicate_fd(pid, fd).ok()?;
-        lease::take_write_lease(file.as_fd()).ok().map(|()| SoleAccess(file))
-    }
-}
-
-impl Drop for SoleAccess {
-    fn drop(&mut self) {
-        // The program keeps the open file description, and with it the lease.
-        lease::release(self.0.as_fd());
     }
 }

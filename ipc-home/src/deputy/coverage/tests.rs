@@ -4,7 +4,7 @@ use machine::sys::ptrace::ERESTARTSYS;
 use migration::travel::image::{Advice, ProcessImage};
 use proptest::prelude::*;
 
-use super::undo_log::FileState;
+use super::undo_log::{FileState, FileTime};
 use super::*;
 use crate::protocol::CallAttempt;
 use crate::syscall::marshal::{Fixup, PointerSite, Request};
@@ -25,8 +25,6 @@ fn pid() -> LocalPid {
 struct FakeFiles {
     states: [FileState; 2],
     has_lock: bool,
-    is_watching: bool,
-    is_used: bool,
 }
 
 impl FakeFiles {
@@ -48,11 +46,8 @@ impl Files for FakeFiles {
     fn may_have_posix_lock(&mut self, _: LocalPid) -> bool {
         self.has_lock
     }
-    fn watch(&mut self, _: Descriptor) -> bool {
-        !std::mem::replace(&mut self.is_watching, true)
-    }
-    fn has_seen_use(&mut self) -> bool {
-        self.is_used
+    fn now(&mut self) -> FileTime {
+        (0, 0)
     }
 }
 
@@ -78,11 +73,12 @@ impl Process {
             offset: 10,
             size: 10,
             always_appends: false,
-            reveals_readers: true,
+            modified_at: (0, 0),
+            changed_at: (0, 0),
+            is_replayable: true,
         };
-        let states = [output, FileState { size: 1000, reveals_readers: false, ..output }];
-        let mut coverage =
-            Coverage::new(FakeFiles { states, has_lock: false, is_watching: false, is_used: false });
+        let states = [output, FileState { size: 1000, is_replayable: false, ..output }];
+        let mut coverage = Coverage::new(FakeFiles { states, has_lock: false });
         coverage.restart(&FamilyImage { processes: vec![process] });
         Process { coverage, seq: 0 }
     }
@@ -142,6 +138,10 @@ fn a_call_is_an_effect_unless_it_changes_nothing_or_can_be_undone() {
         (libc::SYS_read, [PIPE, 0, 0], -i64::from(libc::ECONNRESET), false),
         (libc::SYS_epoll_wait, [PIPE, 0, 0], 0, true),
         (libc::SYS_epoll_wait, [PIPE, 0, 0], 1, false),
+        (libc::SYS_poll, [0, 1, 0], 0, true),
+        (libc::SYS_poll, [0, 1, 0], 1, false),
+        (libc::SYS_pselect6, [1, 0, 0], ERESTARTSYS, true),
+        (libc::SYS_pselect6, [1, 0, 0], 1, false),
         (libc::SYS_futex, [0, libc::FUTEX_WAIT, 0], -i64::from(libc::EAGAIN), true),
         (libc::SYS_futex, [0, libc::FUTEX_WAIT, 0], 0, false),
         (libc::SYS_futex, [0, libc::FUTEX_LOCK_PI, 0], ERESTARTSYS, false),
@@ -208,11 +208,11 @@ fn a_new_descriptor_can_be_used_and_closed_unless_its_process_has_a_lock() {
 }
 
 #[test]
-fn a_write_is_an_effect_unless_it_is_at_the_end_of_a_file_that_nobody_reads() {
+fn a_write_is_an_effect_unless_it_is_at_the_end_of_a_file_that_nobody_else_extends() {
     let mut process = Process::new();
     process.call(libc::SYS_write, [OUTPUT, 0, 0], 0);
     assert_eq!(process.verdict(), Ok(()));
-    process.coverage.files.is_used = true;
+    process.coverage.files.state(OUTPUT).size = 11;
     assert_eq!(process.verdict(), Err(Uncovered::SharedFile));
 
     let mut process = Process::new();

@@ -1,5 +1,5 @@
-//! Records what a family has done to files since its recovery point, as far as home can take it back: moved offsets, new
-//! descriptors for reading, and appends.
+//! Records what a family has done to files since its recovery point: the offsets and new descriptors that home can take
+//! back, and the appends that a [replay](super::replay) must repeat.
 //!
 //! The log follows the results of the family's own calls. If a file differs from what that predicts, another process has
 //! used it too, and nothing is undone.
@@ -7,6 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use machine::pid::LocalPid;
+
+/// A time on the clock that stamps files: seconds since the Unix epoch, and nanoseconds.
+pub(super) type FileTime = (i64, i64);
 
 /// A descriptor of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,10 +24,12 @@ pub struct FileState {
     pub(super) is_directory: bool,
     pub(super) offset: u64,
     pub(super) size: u64,
+    pub(super) modified_at: FileTime,
+    pub(super) changed_at: FileTime,
     /// Whether the descriptor has `O_APPEND`.
     pub(super) always_appends: bool,
-    /// Whether home can tell if any process reads what is written through this descriptor.
-    pub(super) reveals_readers: bool,
+    /// Whether a replay can stand in for writes through this descriptor.
+    pub(super) is_replayable: bool,
 }
 
 /// The log's view of the kernel.
@@ -36,10 +41,8 @@ pub trait Files {
     /// Returns whether a thread uses the descriptors of its process.
     fn shares_table(&mut self, pid: LocalPid, tid: LocalPid) -> bool;
     fn may_have_posix_lock(&mut self, pid: LocalPid) -> bool;
-    /// Starts to watch for any open, read or close of a file. Returns false if that fails.
-    fn watch(&mut self, descriptor: Descriptor) -> bool;
-    /// Returns whether a watch has seen any of those.
-    fn has_seen_use(&mut self) -> bool;
+    /// Returns a time that is not later than the stamp of any future change to a local file.
+    fn now(&mut self) -> FileTime;
 }
 
 /// The changes to files since a point.
@@ -54,6 +57,8 @@ pub(super) struct UndoLog {
     pub(super) opened: BTreeSet<Descriptor>,
     /// The processes that are known to have no POSIX lock. Taking one is an effect.
     unlocked: BTreeSet<LocalPid>,
+    /// When the first append began. Any later change to a file may be another process's reaction to it.
+    pub(super) first_append_at: Option<FileTime>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,12 +107,10 @@ impl UndoLog {
         let index = self.find(descriptor, files)?;
         let Description { before, offset, appended_size, .. } = &mut self.descriptions[index];
         let size = appended_size.unwrap_or(before.size);
-        if !before.reveals_readers || !before.always_appends && *offset != size {
+        if !before.is_replayable || !before.always_appends && *offset != size {
             return None;
         }
-        if appended_size.is_none() && !files.watch(descriptor) {
-            return None;
-        }
+        self.first_append_at.get_or_insert_with(|| files.now());
         *appended_size = Some(size);
         Some(index)
     }
@@ -124,11 +127,21 @@ impl UndoLog {
     }
 
     pub(super) fn has_appends(&self) -> bool {
-        self.descriptions.iter().any(|description| description.appended_size.is_some())
+        self.descriptions.iter().any(|description| description.grown_size().is_some())
     }
 }
 
 impl Description {
+    /// Returns the file's size if the family has added to it.
+    pub(super) fn grown_size(&self) -> Option<u64> {
+        self.appended_size.filter(|size| *size != self.before.size)
+    }
+
+    /// Returns the offset that a recovery sets. An output stays at its end, where other writers expect it.
+    pub(super) fn recovered_offset(&self) -> u64 {
+        self.grown_size().unwrap_or(self.before.offset)
+    }
+
     pub(super) fn on_appended(&mut self, bytes: u64) {
         if let Some(size) = self.appended_size.as_mut().filter(|_| bytes > 0) {
             *size += bytes;

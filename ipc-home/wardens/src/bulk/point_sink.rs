@@ -3,10 +3,12 @@
 use std::collections::HashSet;
 
 use machine::pid::HomePid;
+use migration::travel::pages::PAGE;
 use tokio::sync::Mutex;
 
 use super::error::ReceiveError;
-use crate::point_store::{PointWriter, Update};
+use crate::memory::FIRST_SHARED_OBJECT_ID;
+use crate::point_store::{PointWriter, SHARED_BYTES_MAX, Update};
 
 /// The receiver of one transfer that becomes a recovery point.
 pub(crate) struct PointSink {
@@ -23,9 +25,19 @@ impl PointSink {
 
     /// Stores an update. The store reports its own failures to the point's owner.
     pub(super) async fn push(&self, update: Update) -> Result<(), ReceiveError> {
+        let is_object = |pid: &HomePid| {
+            pid.get()
+                .checked_sub(FIRST_SHARED_OBJECT_ID)
+                .is_some_and(|index| u64::from(index) < SHARED_BYTES_MAX / PAGE)
+        };
         let is_valid = match &update {
+            Update::Layout(pid, plan) if is_object(pid) => {
+                plan.is_frozen && plan.announced_shared_object().is_some()
+            }
             Update::Layout(pid, plan) => plan.is_frozen && self.pids.contains(pid),
-            Update::Pages(pid, ..) | Update::UnchangedPages(pid, ..) => self.pids.contains(pid),
+            Update::Pages(pid, ..) | Update::UnchangedPages(pid, ..) => {
+                self.pids.contains(pid) || is_object(pid)
+            }
             Update::End => true,
         };
         if !is_valid {

@@ -29,6 +29,7 @@ use super::low_memory::MemoryWatch;
 use crate::bulk::{PageSink, PagesThreadHandle, Source, TransferProgress};
 use crate::memory::LayoutPlan;
 use crate::messages::ToHome;
+use crate::point_store::SHARED_BYTES_MAX;
 
 /// The lifecycle stage of the family at this guest.
 pub(super) enum FamilyStage {
@@ -193,12 +194,15 @@ impl Family {
 
     /// Returns the reply to [`ToGuest::Measure`](crate::messages::ToGuest::Measure).
     pub(super) fn measure(&mut self) -> ToHome {
+        let shared = self.init.shared();
+        let objects = shared.object_ids().into_iter().filter_map(|id| shared.range_of(id));
+        let shared_bytes: u64 = objects.map(|range| range.end - range.start).sum();
         let bodies = &mut self.supervisor.bodies;
         let processes = bodies.processes.values().filter_map(|process| procfs::process(process.outer_pid));
         ToHome::Measured {
             bytes: processes.map(|process| process.rss_bytes).sum(),
             cpu_time: bodies.cpu_time(),
-            has_shared_memory: !self.init.shared().object_ids().is_empty(),
+            has_large_shared_memory: shared_bytes > SHARED_BYTES_MAX,
         }
     }
 

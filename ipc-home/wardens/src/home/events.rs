@@ -178,9 +178,9 @@ impl HomeWarden {
                     self.auto_recall.request_for_memory(bytes, &self.family);
                 }
             }
-            ToHome::Measured { bytes, cpu_time, has_shared_memory } if is_current => {
-                self.recovery.on_measured(FamilySize { bytes, cpu_time }, has_shared_memory, &self.family)
-            }
+            ToHome::Measured { bytes, cpu_time, has_large_shared_memory } if is_current => self
+                .recovery
+                .on_measured(FamilySize { bytes, cpu_time }, has_large_shared_memory, &self.family),
             ToHome::ComeHome { .. }
             | ToHome::LowOnMemory { .. }
             | ToHome::Released(_)

@@ -35,6 +35,7 @@ impl HomeWarden {
         refused_calls.extend(denied_at_home.map(|(name, count)| (name.to_owned(), count)));
         let file_cache_off =
             self.current_guest().and_then(|guest| guest.file_promises.why_off(self.family.deputy.as_ref()));
+        let awaited_guest = self.current_guest().filter(|_| self.family.replay.is_none());
         FromWarden::Status(WardenStatus {
             pid: std::process::id(),
             key: self.context.key.hash(),
@@ -55,7 +56,7 @@ impl HomeWarden {
             file_cache_off_code: file_cache_off.as_ref().map(|reason| reason.code),
             file_cache_off: file_cache_off.map(|reason| String::from(reason).into()),
             is_in_contact: self.current_guest().map(|guest| guest.link.is_in_contact()),
-            guest_silence: self.current_guest().and_then(|guest| guest.silence(&self.recovery)),
+            guest_silence: awaited_guest.and_then(|guest| guest.silence(&self.recovery)),
             home_shared: self
                 .family
                 .deputy

@@ -14,7 +14,7 @@ use rangemap::RangeSet;
 
 use super::pages::{Extent, PointFile, SLOT_BYTES, StoredMemory, StoredProcess, UnnamedFile, WriteAccess};
 use super::{Destination, StoreError};
-use crate::memory::LayoutPlan;
+use crate::memory::{LayoutPlan, is_shared_object};
 
 /// A point that is being written.
 pub(super) struct MemoryBuilder {
@@ -66,10 +66,7 @@ impl MemoryBuilder {
     /// Applies a layout.
     pub(super) fn set_layout(&mut self, pid: HomePid, mut plan: LayoutPlan) -> Result<(), StoreError> {
         // A deputy cannot drop the pages that later calls write in a locked mapping of a file.
-        let is_unsupported = |vma: &Vma| {
-            vma.advice.locked && vma.backing == Backing::HomeFile
-                || matches!(vma.backing, Backing::Shared { .. })
-        };
+        let is_unsupported = |vma: &Vma| vma.advice.locked && vma.backing == Backing::HomeFile;
         if plan.layout.vmas.iter().any(is_unsupported) {
             return Err(StoreError::UnsupportedMemory);
         }
@@ -112,7 +109,9 @@ impl MemoryBuilder {
                     range.clone().step_by(PAGE_BYTES).zip(&mut pages).zip(extent.slots(&range))
                 {
                     content.extend_from_slice(&extent.stored_digest(digest::of_page_at(pid, address, page)));
-                    if self.locked.get(&pid).is_some_and(|locked| locked.contains(&address)) {
+                    if is_shared_object(pid)
+                        || self.locked.get(&pid).is_some_and(|locked| locked.contains(&address))
+                    {
                         locked_pages.insert(slot, page.into());
                         content.extend_from_slice(&[0; PAGE_BYTES]);
                     } else {
@@ -185,5 +184,5 @@ fn intersect(one: &Range<u64>, other: &Range<u64>) -> Range<u64> {
     one.start.max(other.start)..one.end.min(other.end)
 }
 
-/// Maximum number of locked pages that a warden keeps in its own memory, for two successive points.
+/// Maximum number of locked and shared pages that a warden keeps in its own memory, for two successive points.
 const LOCKED_PAGES_MAX: usize = 512;

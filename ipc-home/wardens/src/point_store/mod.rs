@@ -33,9 +33,7 @@ pub(crate) enum StoreError {
     NoSpace,
     #[error("its home has too little memory to write a recovery point")]
     NoMemory,
-    #[error(
-        "a recovery point cannot hold shared memory, a locked file mapping, or over 1 MiB of locked memory"
-    )]
+    #[error("a recovery point cannot hold a locked file mapping, or over 1 MiB of locked and shared memory")]
     UnsupportedMemory,
     #[error("its recovery point is damaged")]
     Damaged,
@@ -104,6 +102,9 @@ fn store(destination: Destination, mut inbox: mpsc::Receiver<Update>) -> Result<
         }
     }
 }
+
+/// The most shared memory that a point holds. It stays in the warden's memory, because any process may have locked it.
+pub(crate) const SHARED_BYTES_MAX: u64 = 1 << 20;
 
 /// Maximum number of updates that wait for the disk, each with up to one batch of pages.
 const QUEUED_UPDATES_MAX: usize = 64;

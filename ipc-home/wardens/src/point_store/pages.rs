@@ -15,9 +15,9 @@ use rangemap::RangeMap;
 
 use super::quota::spare_bytes;
 use super::{DiskQuota, StoreError};
-use crate::memory::LayoutPlan;
+use crate::memory::{LayoutPlan, is_shared_object};
 
-/// The layouts and private pages of a family.
+/// The layouts and pages of a family's processes and shared memory objects.
 pub(crate) struct StoredMemory {
     pub(super) file: Arc<PointFile>,
     pub(super) processes: HashMap<HomePid, StoredProcess>,
@@ -28,7 +28,7 @@ pub(crate) struct StoredMemory {
 /// A file that successive points share, so that they store only the pages that have changed.
 pub(super) struct PointFile {
     pub(super) slots: UnnamedFile,
-    /// The pages of locked mappings, by slot. They often hold keys, so the file has zeros in their place.
+    /// The pages of locked mappings and shared memory, by slot. They often hold keys, so the file has zeros in their place.
     pub(super) locked_pages: Mutex<HashMap<u64, Box<[u8]>>>,
     /// This is taken out while a point is being written.
     pub(super) write_access: Mutex<Option<WriteAccess>>,
@@ -103,6 +103,14 @@ impl StoredMemory {
     /// Returns the mappings that a process needs before its pages are written.
     pub(crate) fn plan(&self, pid: HomePid) -> Result<&LayoutPlan, StoreError> {
         self.processes.get(&pid).and_then(|process| process.final_plan.as_ref()).ok_or(StoreError::Incomplete)
+    }
+
+    /// Iterates over the shared memory objects: the number that stands for the PID of each, and its ID.
+    pub(crate) fn shared_objects(&self) -> impl Iterator<Item = (HomePid, u64)> {
+        let objects = self.processes.iter().filter(|(pid, _)| is_shared_object(**pid));
+        objects.filter_map(|(pid, object)| {
+            Some((*pid, object.final_plan.as_ref()?.announced_shared_object()?.0))
+        })
     }
 
     /// Passes the pages of a process to `consume`, at most one batch at a time. They are valid only if this succeeds.

@@ -58,20 +58,12 @@ pub fn is_known_unwritten(file: BorrowedFd<'_>) -> bool {
     with_opens_delayed(file, || probe(file)) == Some(Ok(false))
 }
 
-/// Takes a write lease, which ends when it is released. The caller need not handle SIGIO.
-///
-/// # Errors
-/// EAGAIN if the file has any other open file description, even one that is only mapped or in flight in a socket.
-pub fn take_write_lease(file: BorrowedFd<'_>) -> Result<(), Errno> {
-    take_without_sigio(file, libc::F_WRLCK)
-}
-
-fn take_without_sigio(file: BorrowedFd<'_>, kind: i32) -> Result<(), Errno> {
+fn take_without_sigio(file: BorrowedFd<'_>) -> Result<(), Errno> {
     // SIGURG is ignored by default, so a process that breaks the lease does not kill this one.
     // SAFETY: the command takes an integer and no pointer.
     let set_signal = |signal: i32| check(unsafe { libc::fcntl(file.as_raw_fd(), F_SETSIG, signal) });
     set_signal(libc::SIGURG)?;
-    let taken = set_lease(file, kind);
+    let taken = take_read_lease(file);
     // Releasing a lease restores the default signal.
     if taken.is_err() {
         set_signal(0)?;
@@ -80,7 +72,7 @@ fn take_without_sigio(file: BorrowedFd<'_>, kind: i32) -> Result<(), Errno> {
 }
 
 fn probe(file: BorrowedFd<'_>) -> Result<bool, Errno> {
-    match take_without_sigio(file, libc::F_RDLCK).map(|()| release(file)) {
+    match take_without_sigio(file).map(|()| release(file)) {
         Ok(()) => Ok(false),
         Err(Errno(libc::EAGAIN)) => Ok(true),
         Err(errno) => Err(errno),

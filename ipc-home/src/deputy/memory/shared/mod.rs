@@ -112,6 +112,12 @@ impl SharedMemory {
         Ok(())
     }
 
+    /// Returns whether the family has the object with this ID.
+    #[must_use]
+    pub fn contains(&self, id: u64) -> bool {
+        self.objects.contains_key(&id)
+    }
+
     fn has_opened(&self, id: u64, to_write: bool) -> bool {
         self.objects.get(&id).is_some_and(|memory| memory.is_writable || !to_write)
     }

@@ -247,9 +247,12 @@ pub(in crate::home) fn check_for_truncation(
 /// start later. `is_known` says that the agent has reported the cause itself.
 pub(in crate::home) fn record_loss(loss: &LossCause, is_known: bool, family: &Family) {
     // Without deputies, it was the program at home that exited, so there is no loss to report.
-    let Family { deputy: Some(deputy), context, .. } = family else { return };
+    if family.deputy.is_none() && family.replay.is_none() {
+        return;
+    }
+    let context = &family.context;
     let (text, lost) = (loss.describe_outcome(), family.live_deputies());
-    if lost.is_empty() || deputy.pids().any(|pid| pid == context.pid) {
+    if lost.is_empty() || family.traced_pids().contains(&context.pid) {
         context.write_report_file(if is_known { LOSS_REPORTED_EXTENSION } else { LOST_EXTENSION }, &text);
     }
     // Processes that share memory can belong to several jobs.

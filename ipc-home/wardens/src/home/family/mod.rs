@@ -22,7 +22,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 use file_cache::Mode;
-use ipc_home::deputy::{Deputy, FileLeases, SharedMemory};
+use ipc_home::deputy::{Deputy, FileLeases, Replay, SharedMemory};
 use machine::pid::LocalPid;
 use machine::sys::pidfd;
 use migration::arrive::stub::BuildError;
@@ -55,6 +55,8 @@ pub(super) struct Family {
     program_uid: Option<u32>,
     /// The deputies, while the family is away.
     pub(super) deputy: Option<Deputy>,
+    /// The restored processes of a recovery, while they repeat their appends.
+    pub(super) replay: Option<Replay>,
     pub(super) reserved_region: Option<ReservedRegion>,
     /// The processes that share memory with the family's first process, and therefore leave home with it.
     pub(super) memory_sharers: MemorySharers,
@@ -96,6 +98,7 @@ impl Family {
             events,
             program_uid: None,
             deputy: None,
+            replay: None,
             reserved_region: None,
             memory_sharers: MemorySharers::default(),
             alone_mark: None,
@@ -126,9 +129,15 @@ impl Family {
     pub(super) fn pids(&self) -> Vec<LocalPid> {
         match &self.deputy {
             Some(deputy) => deputy.pids().collect(),
+            None if self.replay.is_some() => self.traced_pids(),
             None if self.memory_sharers.pids.is_empty() => vec![self.context.pid],
             None => self.memory_sharers.pids.clone(),
         }
+    }
+
+    /// Returns the deputies, or the processes of a replay.
+    pub(super) fn traced_pids(&self) -> Vec<LocalPid> {
+        self.deputy.iter().flat_map(Deputy::pids).chain(self.replay.iter().flat_map(Replay::pids)).collect()
     }
 
     /// Finds the processes that would leave home now. Memory that stays at home for one process does so for all, so a
@@ -225,6 +234,8 @@ impl Family {
                 adoptee::release_stray(tid, event);
             } else if let Some(deputy) = &mut self.deputy {
                 deputy.on_wait_event(tid, event);
+            } else if let Some(replay) = &mut self.replay {
+                replay.on_wait_event(tid, event);
             }
         }
     }
@@ -259,7 +270,7 @@ impl Family {
         (self.shared, self.shm_open_watcher) = Default::default();
     }
 
-    /// Turns the deputies into the program again, and lets it run.
+    /// Turns the deputies into the program again, and lets it run, or passes it to the replay if there is one.
     pub(super) fn restore_processes(&mut self, family: FamilyImage) -> MoveResult {
         let reserved_region = self.reserved_region.ok_or(MoveError::AlreadyHome)?;
         self.shared_memory().release_space();
@@ -295,7 +306,11 @@ impl Family {
             // The process has probably been killed, which the next step handles.
             tracing::info!(%pid, %error, "cannot enlarge the dynamic linker's register save area");
         }
-        let restore = |()| return_home::restore_and_detach(image, threads, reserved_region, &self.waiter);
+        let restore = |()| match &mut self.replay {
+            Some(replay) => return_home::restore_threads(&mut image, threads, reserved_region, &self.waiter)
+                .map(|tasks| replay.add_process(pid, tasks)),
+            None => return_home::restore_and_detach(image, threads, reserved_region, &self.waiter),
+        };
         match failpoints::check_last_step("restore").map_err(BuildError::from).and_then(restore) {
             Ok(()) => None,
             // The process was killed just now.
@@ -312,9 +327,14 @@ impl Family {
         }
     }
 
+    /// Drops the deputies once the replay has their threads.
+    pub(super) fn begin_replay(&mut self) {
+        (self.deputy, self.shm_open_watcher) = (None, None);
+    }
+
     /// Drops the deputies once the family runs natively at home.
     pub(super) fn finish_homecoming(&mut self) {
-        self.deputy = None;
+        (self.deputy, self.replay) = (None, None);
         self.record_sharers(&[]);
         self.reserved_region = None;
         self.alone_mark = None;

@@ -27,9 +27,9 @@ pub(super) struct SharerRecord {
 }
 
 impl Family {
-    /// Returns the deputy processes that have not exited, oldest first.
+    /// Returns the deputies, or the processes of a replay, that have not exited, oldest first.
     pub(in crate::home) fn live_deputies(&self) -> Vec<Process> {
-        let all = self.deputy.iter().flat_map(Deputy::pids).filter_map(procfs::process);
+        let all = self.traced_pids().into_iter().filter_map(procfs::process);
         let mut live: Vec<_> = all.filter(|process| !process.zombie).collect();
         live.sort_by_key(|process| (process.start_ticks, process.pid));
         live

@@ -1,7 +1,6 @@
 //! Finds processes outside the family that could use one of its open files while a recovery rewinds that file.
 //!
-//! A write between home's last check and the truncation would be lost, and no lease or lock keeps out a process that shares
-//! the open file description.
+//! No lease or lock keeps out a process that shares the open file description, and it would read the same bytes as the family.
 
 use ipc_home::channels::protocol::ProcessFd;
 use ipc_home::deputy::Deputy;

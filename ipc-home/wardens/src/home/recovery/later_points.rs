@@ -69,7 +69,9 @@ impl Recovery {
     fn point_need(&self, deputy: Option<&Deputy>) -> PointNeed {
         match &self.point {
             None => PointNeed::Uncovered,
-            Some(_) if deputy.is_some_and(|deputy| deputy.coverage.has_appends()) => PointNeed::HasAppended,
+            Some(point) if deputy.is_some_and(|deputy| deputy.coverage.has_appends()) => {
+                PointNeed::HasAppended(point.taken_at)
+            }
             Some(point) => PointNeed::Refresh(point.taken_at),
         }
     }
@@ -104,9 +106,9 @@ impl Recovery {
     }
 
     /// Decides whether to take the point that is due, given the guest's reply to `Measure`.
-    pub(crate) fn on_measured(&mut self, size: FamilySize, has_shared_memory: bool, family: &Family) {
+    pub(crate) fn on_measured(&mut self, size: FamilySize, has_large_shared_memory: bool, family: &Family) {
         let (now, need) = (Instant::now(), self.point_need(family.deputy.as_ref()));
-        let obstacle = match has_shared_memory {
+        let obstacle = match has_large_shared_memory {
             true => Some(StoreError::UnsupportedMemory.into()),
             false => (!may_run_at_home(family)).then_some(RecoveryError::MayNotRunAtHome),
         };

@@ -9,13 +9,14 @@ mod restore;
 
 use std::time::{Duration, Instant};
 
-use ipc_home::deputy::{Deputy, Uncovered};
+use ipc_home::deputy::{Deputy, Divergence, Uncovered};
 use machine::procfs;
 use machine::time_namespace::Clocks;
 use migration::travel::image::FamilyImage;
 
 use self::kept_pages::KeptPages;
 use self::later_points::LaterPoints;
+pub(super) use self::restore::finish_replay;
 use super::{EventSender, Family, Guest, Migration, MoveError};
 use crate::control::RecoveryStatus;
 use crate::describe;
@@ -44,12 +45,16 @@ struct Point {
     taken_unix_ms: u64,
     /// The latest time that the family can have seen at its guest.
     clocks: Option<Clocks>,
+    /// Whether the family has appended to files since.
+    needs_replay: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RecoveryError {
     #[error(transparent)]
     Uncovered(#[from] Uncovered),
+    #[error(transparent)]
+    Replay(#[from] Divergence),
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]
@@ -60,11 +65,19 @@ pub(super) enum RecoveryError {
     NoMemory,
     #[error("the home node's clocks are behind its own")]
     ClocksBehind,
+    #[error("it is being recovered at home, where it repeats its appends to files")]
+    Replaying,
 }
 
 impl Point {
     fn new(image: FamilyImage, clocks: Option<Clocks>) -> Point {
-        Point { image, taken_at: Instant::now(), taken_unix_ms: machine::clock::unix_ms(), clocks }
+        Point {
+            image,
+            taken_at: Instant::now(),
+            taken_unix_ms: machine::clock::unix_ms(),
+            clocks,
+            needs_replay: false,
+        }
     }
 }
 
@@ -80,7 +93,9 @@ impl Recovery {
     /// Returns how long a covered family waits in all for a guest that has been silent for `silence`: as long as the work
     /// that a recovery would repeat. A short outage therefore never discards hours of work.
     pub(super) fn patience(&self, silence: Duration) -> Option<Duration> {
-        Some(self.point.as_ref()?.taken_at.elapsed().saturating_sub(silence).max(PATIENCE_MIN))
+        let point = self.point.as_ref()?;
+        let least = if point.needs_replay { REPLAY_PATIENCE_MIN } else { PATIENCE_MIN };
+        Some(point.taken_at.elapsed().saturating_sub(silence).max(least))
     }
 
     /// Returns what users see of the family's coverage, or `None` if recovery is off.
@@ -119,7 +134,8 @@ impl Recovery {
         }
         let is_check_due = self.checked_at.is_none_or(|at| at.elapsed() >= FILE_CHECK_INTERVAL);
         let stored = self.pages.poll().map_err(RecoveryError::from);
-        if self.point.is_some() {
+        if let Some(point) = &mut self.point {
+            point.needs_replay = deputy.coverage.has_appends();
             if is_check_due {
                 deputy.coverage.check_files();
                 if holders::has_active_parent(deputy) {
@@ -181,3 +197,6 @@ const FILE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The shortest silence after which a covered family's guest is given up.
 const PATIENCE_MIN: Duration = Duration::from_secs(10);
+
+/// The same if the recovery needs a replay, which can fail although the guest might still answer.
+const REPLAY_PATIENCE_MIN: Duration = Duration::from_secs(45);

@@ -1,6 +1,7 @@
 //! Continues a covered family at home after its guest has been lost.
 
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,9 +16,11 @@ use migration::travel::image::{FamilyImage, ThreadImage};
 use super::holders::has_active_holder;
 use super::{Recovery, RecoveryError, may_run_at_home};
 use crate::bulk::PageSink;
+use crate::home::family::last_exit::{check_intact, surviving_shared_memory};
 use crate::home::moves::CLOCK_CATCH_UP_MAX;
 use crate::home::recall::claim_home_memory;
 use crate::home::{Family, Guest, HandoffState, Loss, MoveError, MoveResult, PendingExecs, StagingMappings};
+use crate::point_store::StoredMemory;
 
 impl Recovery {
     /// Returns whether to give up a silent guest before its lease expires, because the family could be recovered.
@@ -65,7 +68,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// Restores the point and lets the family run. Returns the age of the point.
+    /// Restores the point and lets the family run, in a [replay](Family::replay) if it needs one. Returns the age of the point.
     pub(crate) fn restore(
         &mut self,
         family: &mut Family,
@@ -92,16 +95,43 @@ impl Recovery {
                 .flat_map(|process| &process.threads)
                 .for_each(|thread| reset_time_left(pid, thread, &sink));
         }
+        restore_shared_memory(&memory, family)?;
         // This comes last, so that a recovery which fails leaves the files as they were.
         let deputy = family.deputy.as_mut().ok_or(MoveError::NoDeputies)?;
         if has_active_holder(deputy) {
             return Err(Uncovered::SharedFile.into());
         }
-        deputy.coverage.undo_file_changes(&mut deputy.threads)?;
-        handoff.commit_recovery()?;
+        family.replay = deputy.coverage.undo_file_changes(&mut deputy.threads)?;
+        if family.replay.is_none() {
+            handoff.commit_recovery()?;
+        }
         family.restore_processes(point.image)?;
+        if family.replay.is_some() {
+            family.begin_replay();
+            self.uncovered_for = Some(RecoveryError::Replaying);
+        }
         Ok(point.taken_at.elapsed())
     }
+}
+
+/// Returns whether a restored family runs natively, and lets it if its replay of `age` of work has caught up. Until then it
+/// can have no effect, and still counts as lost.
+pub(in crate::home) fn finish_replay(
+    age: Duration,
+    family: &mut Family,
+    loss: &Loss,
+    handoff: &mut HandoffState,
+) -> Result<bool, RecoveryError> {
+    let Some(replay) = &mut family.replay else { return Ok(true) };
+    if loss.has_lost_sharer() {
+        return Err(MoveError::FamilyEnded.into());
+    }
+    let has_caught_up = replay.poll(age)?;
+    if has_caught_up {
+        handoff.commit_recovery()?;
+        replay.release();
+    }
+    Ok(has_caught_up)
 }
 
 /// Returns whether the family's changes to files could be undone now. Otherwise it is no longer covered.
@@ -109,7 +139,36 @@ fn can_undo(deputy: &mut Deputy) -> bool {
     if has_active_holder(deputy) {
         deputy.coverage.end_for(Uncovered::SharedFile);
     }
-    deputy.coverage.can_undo_file_changes()
+    deputy.coverage.check_files();
+    deputy.coverage.check().is_ok()
+}
+
+/// Writes the point's content into the shared memory that the family has taken along. No other process has seen a newer
+/// one, because its `open` waits for the family's return.
+fn restore_shared_memory(memory: &StoredMemory, family: &mut Family) -> Result<(), RecoveryError> {
+    check_intact(family)?;
+    // During a replay, the memory is older than the output that such a process may have read.
+    if family.deputy.as_ref().is_some_and(|deputy| deputy.coverage.has_appends())
+        && !surviving_shared_memory(family).is_empty()
+    {
+        return Err(Uncovered::SharedFile.into());
+    }
+    for (wire_id, object) in memory.shared_objects() {
+        // Home has released an object that was no longer mapped or open at the point.
+        if !family.shared_memory().contains(object) {
+            continue;
+        }
+        // A damaged point must not spoil an object that outlives the family.
+        memory.read(wire_id, |_, _| Ok(()))?;
+        let target = family.shared_memory().prepare_restore(object, true, &[]).map_err(MoveError::from)?;
+        let Some((file, bytes)) = target else { continue };
+        memory.read(wire_id, |runs, data| {
+            let start = runs.first().map_or(bytes, |run| run.start);
+            let room = usize::try_from(bytes.saturating_sub(start)).unwrap_or(usize::MAX);
+            file.write_all_at(&data[..data.len().min(room)], start)
+        })?;
+    }
+    Ok(check_intact(family)?)
 }
 
 /// Stores the whole duration as the remainder of a relative sleep that starts again, in case a signal interrupts it first.

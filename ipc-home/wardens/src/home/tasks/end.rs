@@ -4,7 +4,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use handoff::Incarnation;
-use ipc_home::deputy::Deputy;
 use machine::config::LOST_EXTENSION;
 use machine::exit::JOB_LOST_STATUS;
 
@@ -37,14 +36,16 @@ impl HomeWarden {
         } else {
             self.loss.print(&cause, &self.family);
         }
-        let Some(deputy) = &mut self.family.deputy else { return HomeError::FamilyLost(cause) };
         // A shell abandons its script only if the command has died of the signal.
         let signal = matches!(cause, LossCause::Interrupted { .. }).then_some(libc::SIGINT);
-        deputy.exit_all(JOB_LOST_STATUS, signal);
+        match (&mut self.family.deputy, &mut self.family.replay) {
+            (Some(deputy), _) => deputy.exit_all(JOB_LOST_STATUS, signal),
+            (None, Some(replay)) => replay.exit_all(JOB_LOST_STATUS),
+            (None, None) => return HomeError::FamilyLost(cause),
+        }
         let deadline = tokio::time::Instant::now() + DEPUTY_EXIT_TIMEOUT;
         // Wait for them, because they would be killed instead if the warden exited first.
-        let all_exited =
-            |home: &mut HomeWarden| home.family.deputy.as_ref().is_none_or(Deputy::is_empty).then_some(());
+        let all_exited = |home: &mut HomeWarden| home.family.traced_pids().is_empty().then_some(());
         match self.run_until_deadline(deadline, all_exited).await {
             Some(()) => HomeError::FamilyLost(cause),
             None => HomeError::ExitTimeout(cause),

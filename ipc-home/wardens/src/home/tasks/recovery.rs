@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use handoff::decide::HomeEvent;
 use handoff::point_schedule::POINT_TIME_MAX;
 use handoff::{HandoffRequest, Incarnation};
-use ipc_home::deputy::Deputy;
+use ipc_home::deputy::{Deputy, Replay};
 use machine::pid::LocalPid;
 use machine::priority::PriorityBoost;
 use migration::cpu;
@@ -16,7 +16,7 @@ use tokio::time::timeout_at;
 
 use crate::bulk::PointSink;
 use crate::control::RecallCause;
-use crate::home::recovery::RecoveryError;
+use crate::home::recovery::{RecoveryError, finish_replay};
 use crate::home::{AutoRecall, HomeWarden, Migration, MoveError, MoveResult};
 use crate::point_store::{PointWriter, StoreError};
 use crate::{cooldown, describe, failpoints};
@@ -26,6 +26,10 @@ impl HomeWarden {
     /// channel is missed.
     pub(crate) fn update_recovery(&mut self) {
         let Some(deputy) = self.family.deputy.as_mut().filter(|_| self.recovery.is_enabled()) else { return };
+        // Shared memory is copied home and closed before the deputy sees this exit.
+        if self.last_exit.is_held() || self.last_exit.has_begun() {
+            deputy.coverage.end("exit");
+        }
         let guest = self.guests.holding_family(&self.handoff);
         self.recovery.update(deputy, self.offloads.is_in_use(), guest, self.handoff.placement().is_lost());
         if self.recovery.schedule_next_point(deputy, guest)
@@ -129,9 +133,16 @@ impl HomeWarden {
         let guest = self.current_guest().filter(|_| self.recovery.is_enabled()).ok_or(None)?;
         let (incarnation, node) = (guest.incarnation, guest.node.clone());
         self.wait_until_restorable().await.map_err(describe)?;
-        // No event is handled from here on, so the checks stay true.
+        // No event is handled before the restore, so the checks stay true.
         let age = self.recovery.restore(&mut self.family, &mut self.staging, &mut self.handoff);
-        let age_s = age.map_err(describe)?.as_secs();
+        let age = age.map_err(describe)?;
+        while !finish_replay(age, &mut self.family, &self.loss, &mut self.handoff).map_err(describe)? {
+            let has_ended = |home: &mut HomeWarden| {
+                home.family.replay.as_ref().is_none_or(Replay::has_ended).then_some(())
+            };
+            self.run_until(tokio::time::sleep(RESTORE_POLL_INTERVAL), has_ended).await;
+        }
+        let age_s = age.as_secs();
         self.guests.dismiss(incarnation, self.handoff.placement().issued_epoch_max());
         let cause = format!("recovery from the loss of {node}, which has set it back by {age_s} s");
         self.silent_guest.end(&format!("continues at home, after {cause}"), &self.family);

@@ -1,0 +1,201 @@
+//! Recovery of programs whose appends, or whose consumed events, others may have seen.
+
+use std::time::Duration;
+
+use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User};
+use cluster_tests::support::{WAIT_TIMEOUT, migrate, wait_for};
+
+use super::{
+    ONLY_DEPARTURE_POINT, RECOVERED, cluster_with_recovery, kill_guest_wardens, shell, wait_for_events, why,
+};
+
+struct Case {
+    name: &'static str,
+    /// What the program does at its guest, after [`PRELUDE`].
+    program: &'static str,
+    /// What another process does meanwhile. `grown N` waits until `stat` shows as many bytes of the log.
+    other: &'static str,
+    /// Why the program is not recovered. Otherwise its result is the native one.
+    loss: Option<&'static str>,
+}
+
+static CASES: [Case; 8] = [
+    Case {
+        name: "tasks",
+        program: "
+while (task := open('task', 'rb').read()) != b'end':
+    if task != done:
+        log.write(done := task)
+    time.sleep(0.02)",
+        other: "grown 1; printf b >task; grown 2",
+        loss: Some("an input that has changed since it appended to a file (openat)"),
+    },
+    // The same bytes follow another input.
+    Case {
+        name: "acknowledgement",
+        program: "task = open('link').read(); log.write(b'!'); wait_for('stop'); print(task)",
+        other: "grown 1; ln -sf source link",
+        loss: Some("an input that has changed since it appended to a file (openat)"),
+    },
+    Case {
+        name: "random",
+        program: "log.write(os.urandom(16)); wait_for('stop')",
+        other: "grown 16",
+        loss: Some("it writes other bytes"),
+    },
+    Case {
+        name: "early-exit",
+        program: "has_helper() and log.write(b'a') and wait_for('stop'); os._exit(0)",
+        other: "grown 1",
+        loss: Some("it has an effect (exit_group) before"),
+    },
+    Case {
+        name: "mounts",
+        program: "mounts.poll(); log.write(b'a'); wait_for('stop')",
+        other: "grown 1",
+        loss: Some("an effect since its recovery point (poll)"),
+    },
+    Case {
+        name: "make",
+        program: "
+is_outdated = os.stat('log').st_mtime < os.stat('source').st_mtime
+places = [(log.tell(), os.fstat(log.fileno()).st_size, log.write(b'ab')) for _ in range(3) if is_outdated]
+os.writev(log.fileno(), [b'c', b'd'])
+wait_for('stop')
+print(places, log.tell())",
+        other: "grown 8; cat log",
+        loss: None,
+    },
+    Case {
+        name: "longer-write",
+        program: "
+count = log.write(b'ab' if has_helper() else b'abcd')
+wait_for('stop')
+log.write(b'abcd'[count:])",
+        other: "grown 2",
+        loss: None,
+    },
+    Case {
+        name: "shared-memory",
+        program: "
+with lock:
+    shared[0] += 1
+    log.write(shared[:1])
+    wait_for('stop')
+print(shared[0], lock.acquire(False))",
+        other: "grown 1",
+        loss: None,
+    },
+];
+
+/// No byte of a log disappears, and each program gives its native result or status 75.
+pub(super) fn is_exact_or_lost(backend: Backend) {
+    let lab = cluster_with_recovery(backend, 2, ONLY_DEPARTURE_POINT);
+    let away = CASES.each_ref().map(|case| (case, start(&lab, case, "away")));
+    let native = CASES.each_ref().map(|case| case.loss.is_none().then(|| start(&lab, case, "native")));
+    for (_, program) in &away {
+        program.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
+        migrate(&lab, program.pid(), "n2");
+    }
+    let mount = "mkdir /tmp/mount; mount -t tmpfs tmpfs /tmp/mount; umount /tmp/mount";
+    assert_eq!(lab.node(1).run(&["sh", "-ec", mount]).unwrap().code, 0);
+    let others = CASES.iter().zip(&native).flat_map(|(case, native)| {
+        let places = std::iter::once("away").chain(native.as_ref().map(|_| "native"));
+        places.map(move |place| {
+            format!(
+                "(cd /tmp/{}-{place}; {OTHER_PRELUDE}; {}; kill $!; wait $! || true) &\n",
+                case.name, case.other
+            )
+        })
+    });
+    shell(&lab, &format!("{} wait", others.collect::<String>()));
+    let log = |case: &Case, place| lab.node(1).read_file(&format!("/tmp/{}-{place}/log", case.name)).unwrap();
+    let seen = CASES.each_ref().map(|case| log(case, "away"));
+
+    kill_guest_wardens(&lab);
+    wait_for_events(&lab, RECOVERED, native.iter().flatten().count());
+    for (((case, program), native), seen) in away.into_iter().zip(native).zip(seen) {
+        if let Some(native) = native {
+            shell(&lab, &format!("touch /tmp/{0}-away/stop /tmp/{0}-native/stop", case.name));
+            let [recovered, native] = [program, native].map(|program| program.finish(WAIT_TIMEOUT).unwrap());
+            assert_eq!((recovered.code, recovered.text()), (0, native.text()), "{}", case.name);
+            assert_eq!(log(case, "away"), log(case, "native"), "{}", case.name);
+        } else {
+            assert_eq!(program.finish(WAIT_TIMEOUT).unwrap().code, 75, "{}", case.name);
+            assert_eq!(log(case, "away"), seen, "{}", case.name);
+        }
+    }
+    for loss in CASES.iter().filter_map(|case| case.loss) {
+        wait_for_events(&lab, loss, CASES.iter().filter(|case| case.loss == Some(loss)).count());
+    }
+}
+
+pub(super) fn of_a_steady_writer(backend: Backend) {
+    let lab = cluster_with_recovery(backend, 2, &[]);
+    let program = "
+for step in range(400):
+    log.write(b'%3d\\n' % step)
+    time.sleep(0.1)";
+    let case = Case { name: "steady", program, other: "", loss: None };
+    let writer = start(&lab, &case, "away");
+    writer.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
+    migrate(&lab, writer.pid(), "n2");
+    shell(&lab, "touch /tmp/steady-away/go");
+    let log = || lab.node(1).read_file("/tmp/steady-away/log").unwrap();
+    let path = format!("/proc/{}/root/tmp/steady-away/log", lab.node(1).init_pid());
+    for lines in (50..=350).step_by(50) {
+        wait_for("more lines", || std::fs::metadata(&path).unwrap().len() >= 4 * lines);
+    }
+    let text = why(&lab, writer.pid());
+    let age =
+        text.split_once("a loss would repeat ").and_then(|(_, rest)| rest.split_once(" s")?.0.parse().ok());
+    assert!(age.is_some_and(|age: u64| age <= 31), "{text}");
+    kill_guest_wardens(&lab);
+    assert_eq!(writer.finish(WAIT_TIMEOUT + Duration::from_secs(40)).unwrap().code, 0);
+    wait_for_events(&lab, RECOVERED, 1);
+    assert_eq!(log(), (0..400).flat_map(|step| format!("{step:3}\n").into_bytes()).collect::<Vec<_>>());
+}
+
+fn start(lab: &Lab, case: &Case, place: &str) -> RunningProgram {
+    let (directory, text) = (format!("/tmp/{}-{place}", case.name), format!("{PRELUDE}{}", case.program));
+    let args = ["-c", &text, &directory, case.name];
+    lab.node(1).exec(&Program::new("python3").args(&args).user(User::Worker)).unwrap()
+}
+
+/// Starts the helper, whose end a program can notice without any file, and lets the program begin.
+const OTHER_PRELUDE: &str = "grown() { until [ $(stat -c %s log) -ge $1 ]; do sleep 0.05; done; }
+    until [ -e link ]; do sleep 0.05; done
+    sleep 1000 >/dev/null 2>&1 & echo $! >helper; touch go";
+
+/// It pauses after `go` because file times cannot order the events of one clock tick.
+const PRELUDE: &str = r#"
+import _thread, os, select, sys, time
+def wait_for(path):
+    while not os.path.exists(path):
+        time.sleep(0.05)
+def has_helper():
+    try:
+        return os.getsid(int(open("helper").read())) >= 0
+    except ProcessLookupError:
+        return False
+os.mkdir(sys.argv[1])
+os.chdir(sys.argv[1])
+log, done = open("log", "wb", 0), None
+os.utime("log", (1, 1))
+for name in "source", "task":
+    with open(name, "w") as file:
+        file.write("a")
+os.symlink("task", "link")
+if sys.argv[2] == "mounts":
+    mounts = select.poll()
+    mounts.register(os.open("/proc/self/mounts", os.O_RDONLY), select.POLLPRI)
+if sys.argv[2] == "shared-memory":
+    import mmap, multiprocessing
+    lock, shared = multiprocessing.Lock(), mmap.mmap(-1, 4096)
+    shared[0] = 7
+if sys.argv[2] in ("make", "random"):
+    _thread.start_new_thread(select.epoll().poll, ())
+os.write(1, b"ready\n")
+wait_for("go")
+time.sleep(0.05)
+"#;
