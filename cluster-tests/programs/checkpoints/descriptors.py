@@ -172,8 +172,8 @@ def notifiers() -> Check:
 
 
 def data_file(name: str) -> int:
-    file = os.open(name, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_TRUNC)
-    os.write(file, b"data")
+    file = os.open(name, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
+    os.write(file, b"data" * 128)
     return file
 
 

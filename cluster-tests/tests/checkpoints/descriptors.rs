@@ -26,7 +26,7 @@ pub(super) fn are_exact_or_refused() {
 pub(super) fn locks_are_released_only_at_need() {
     let mut lab = cluster(1, ONE_CORE);
     let shell = Shell::on_disk(&lab, "need");
-    shell.write("locker", "echo data >data; exec 3<>data; flock 3; exec idle locker 1");
+    shell.write("locker", "seq 1000 >data; exec 3<>data; flock 3; exec idle locker 1");
     let locker = shell.submit("--preemptible --priority 10 -- bash locker");
     let holder = shell.submit("--cpus 0 -- flock mutex idle holder 1");
     for name in ["locker", "holder"] {
@@ -73,7 +73,13 @@ fn refusals(shell: &Shell<'_>) {
     ];
     let rival = shell.start("sh -c 'exec idle rival 1 3<shared'");
     let job = shell.submit("--cpus 0 -- flock mutex idle job 1");
-    for name in ["holder", "rival", "job"] {
+    shell.write("short", "4711");
+    shell.write("long", &"line\n".repeat(1000));
+    shell.run("sh -c 'cp short own-short; cp long own-long'");
+    shell.write("noted", "exec 3<>$1 4>>$2; flock $3; exec idle noted$3 1");
+    let noted = ["own-short /dev/null 3", "/dev/null own-long 4"]
+        .map(|args| shell.submit(&format!("--cpus 0 -- bash noted {args}")));
+    for name in ["holder", "rival", "job", "noted3", "noted4"] {
         shell.pid(name);
     }
     std::thread::scope(|scope| {
@@ -81,12 +87,15 @@ fn refusals(shell: &Shell<'_>) {
             let line = format!("homing checkpoint --stop {} saved", running.pid());
             scope.spawn(move || assert_fails(shell, &line, 6, reason));
         }
-        assert_fails(shell, &format!("homing suspend {job}"), 6, "another program could take unnoticed");
+        for job in noted.iter().chain([&job]) {
+            let line = format!("homing suspend {job}");
+            scope.spawn(move || assert_fails(shell, &line, 6, "another program could take unnoticed"));
+        }
     });
     for running in programs.into_iter().map(|(running, _)| running).chain([rival]) {
         shell.finish(running);
     }
-    assert_eq!(shell.wait(&job), 0);
+    assert!(noted.iter().chain([&job]).all(|job| shell.wait(job) == 0));
 }
 
 fn real_programs(shell: &Shell<'_>) {
@@ -129,8 +138,8 @@ fn locks_of_others(shell: &Shell<'_>) {
     while_paused(shell, || _ = shell.run("flock -n whole sh -c 'printf more >>whole'"));
     let refused = restoring.finish(wait_timeout()).unwrap();
     assert!(String::from_utf8_lossy(&refused.stderr).contains("whole has grown"), "{refused:?}");
-    assert_eq!((refused.code, shell.read("whole")), (125, "datamore".into()));
-    shell.run("truncate -s 4 whole");
+    assert_eq!((refused.code, shell.read("whole")), (125, "data".repeat(128) + "more"));
+    shell.run("truncate -s 512 whole");
     shell.finish(restore(shell, "saved"));
 }
 

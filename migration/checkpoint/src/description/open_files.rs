@@ -119,7 +119,7 @@ impl Description {
     pub(crate) fn mutex_files(&self) -> impl Iterator<Item = &SavedPath> {
         let is_mutex = |(file, lock): &(usize, &Lock)| match self.files[*file].kind {
             FileKind::Regular { fingerprint, writes } => {
-                fingerprint.size == 0 || lock.is_exclusive && writes == Writes::Never
+                fingerprint.size < DATA_BYTES_MIN || lock.is_exclusive && writes < Writes::Anywhere
             }
             FileKind::Directory | FileKind::Special => true,
             FileKind::Unlinked { .. } => false,
@@ -158,3 +158,6 @@ pub(crate) const WATCH_ID_MAX: i32 = 10_000;
 
 /// The extended attribute that holds a file's ACL.
 pub(crate) const ACL_ATTRIBUTE: &str = "system.posix_acl_access";
+
+/// A locked file below this size holds a note such as a PID. SQLite's smallest page has this size.
+const DATA_BYTES_MIN: u64 = 512;

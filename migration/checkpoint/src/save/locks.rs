@@ -122,7 +122,15 @@ pub(super) fn check_locks_of_mappings(
 
 /// Checks that a job's suspension may release its locks.
 pub(super) fn check_releasable(tree: &Description, order: &Order) -> Result<(), SaveError> {
-    let kept = match order.job.as_ref().map_or(ReleasableLocks::All, |job| job.releasable_locks) {
+    let releasable = order.job.as_ref().map_or(ReleasableLocks::All, |job| job.releasable_locks);
+    // A watched file is expected to change, and the job could then not continue.
+    if let (ReleasableLocks::None, Some(file)) = (releasable, tree.watched_files().next()) {
+        return Err(SaveError::obstacle(format!(
+            "it watches {}, which may change meanwhile",
+            tree.files[file].path
+        )));
+    }
+    let kept = match releasable {
         ReleasableLocks::None => tree
             .locks()
             .map(|(file, _)| &tree.files[file])
