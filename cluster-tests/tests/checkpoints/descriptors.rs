@@ -1,11 +1,11 @@
 //! The state of sockets, deleted files, epoll entries, file locks and notifiers.
 
-use cluster_tests::lab::{Lab, RunningProgram};
+use cluster_tests::lab::{Lab, RunningProgram, User};
 use cluster_tests::support::by_tier;
 
 use super::commands::{restore, stop, take_pid};
 use super::reboots::{reboot, shut_down};
-use super::{assert_fails, attempt, node_with_pause_at, while_paused};
+use super::{assert_fails, attempt, node_with_pause_at, run_as, while_paused};
 use crate::workers::observe::{note, wait_timeout, wait_until};
 use crate::workers::shell::{ONE_CORE, Shell, cluster};
 
@@ -20,6 +20,7 @@ pub(super) fn are_exact_or_refused() {
     locks_of_others(&with_scripts(&lab, "others"));
     a_newer_database_is_left_alone(&with_scripts(&lab, "database"));
     a_mutex_needs_consent(&with_scripts(&lab, "mutex"));
+    a_nameless_file_outlives_its_directory(&Shell::new(&lab, "nameless"));
 }
 
 /// A job with a lock is not preempted, and one with a mutex survives a reboot.
@@ -168,6 +169,19 @@ fn a_mutex_needs_consent(shell: &Shell<'_>) {
     let restored = restore(shell, "--ignore-missing saved");
     assert_eq!(attempt(shell, "flock -n mutex true").code, 1);
     shell.finish(restored);
+}
+
+/// The directory is gone, as `/run/user/UID` is after a logout.
+fn a_nameless_file_outlives_its_directory(shell: &Shell<'_>) {
+    run_as(User::Root, shell, "mkdir -m 777 /run/session");
+    let script = "import os, tempfile\nfile = tempfile.TemporaryFile(dir='/run/session')\nfile.write(b'kept')\n\
+        file.seek(0)\nos.system('idle nameless 1')\nprint(file.read().decode())";
+    shell.write("nameless.py", script);
+    let original = shell.start("python3 nameless.py");
+    shell.pid("nameless");
+    stop(shell, original, "saved");
+    run_as(User::Root, shell, "rmdir /run/session");
+    assert_eq!(shell.finish(restore(shell, "saved")), "kept");
 }
 
 fn with_scripts<'a>(lab: &'a Lab, name: &str) -> Shell<'a> {

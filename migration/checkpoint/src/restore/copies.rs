@@ -10,6 +10,7 @@ use std::path::Path;
 use machine::procfs;
 use machine::user_files::PathFd;
 use rustix::fs::{MemfdFlags, Mode, OFlags, SealFlags, fcntl_setfl, memfd_create, openat};
+use rustix::io::Errno;
 
 use super::files::open_with_flags;
 use crate::description::{FileKind, SavedFile};
@@ -34,7 +35,8 @@ impl FileCopy {
         let (path, may_be_linked) =
             (saved.path.as_path(), saved.attributes.as_ref().is_some_and(|it| it.may_be_linked));
         let in_directory = match root {
-            Some(root) if may_be_linked => Some(create_linkable(path, root)?),
+            // Without a directory that the user can write to, no link could be made anyway.
+            Some(root) if may_be_linked => create_linkable(path, root)?,
             Some(_) if !is_memory => {
                 let directory = path.parent().and_then(|directory| PathFd::locate(directory).ok());
                 directory.and_then(|directory| tempfile::tempfile_in(directory.proc_fd_path()).ok())
@@ -67,24 +69,19 @@ impl FileCopy {
 }
 
 /// A link cannot leave a mount, so the file is created through the tree's own mounts.
-fn create_linkable(path: &Path, root: &PathFd) -> io::Result<File> {
+fn create_linkable(path: &Path, root: &PathFd) -> io::Result<Option<File>> {
     let open = |directory: &Path| {
         let (checked, reached) = (PathFd::locate(directory)?, root.open_in_root(directory)?);
         if checked.is_same_file(&reached) { Ok(reached) } else { Err(io::ErrorKind::NotFound.into()) }
     };
-    let mut first_error = None;
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     for directory in directories_for(path, open) {
-        match openat(
-            &directory,
-            ".",
-            OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC,
-            Mode::RUSR | Mode::WUSR,
-        ) {
-            Ok(file) => return Ok(file.into()),
-            Err(errno) => first_error = first_error.or(Some(errno)),
+        match openat(&directory, ".", flags, Mode::RUSR | Mode::WUSR) {
+            Err(Errno::ACCESS | Errno::PERM | Errno::ROFS | Errno::OPNOTSUPP) => {}
+            created => return Ok(Some(created?.into())),
         }
     }
-    Err(first_error.unwrap_or(rustix::io::Errno::NOENT).into())
+    Ok(None)
 }
 
 fn create_in_memory(saved: &SavedFile) -> io::Result<File> {
