@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User};
-use cluster_tests::support::{WAIT_TIMEOUT, migrate, wait_for};
+use cluster_tests::support::{WAIT_TIMEOUT, migrate, migrate_alone, wait_for};
 
 use super::{
     ONLY_DEPARTURE_POINT, RECOVERED, cluster_with_recovery, kill_guest_wardens, shell, wait_for_events, why,
@@ -19,7 +19,7 @@ struct Case {
     loss: Option<&'static str>,
 }
 
-static CASES: [Case; 8] = [
+static CASES: [Case; 9] = [
     Case {
         name: "tasks",
         program: "
@@ -54,6 +54,12 @@ while (task := open('task', 'rb').read()) != b'end':
         program: "mounts.poll(); log.write(b'a'); wait_for('stop')",
         other: "grown 1",
         loss: Some("an effect since its recovery point (poll)"),
+    },
+    Case {
+        name: "home-shared",
+        program: "log.write(b'a'); wait_for('stop')",
+        other: "grown 1",
+        loss: Some("has memory that other processes can use"),
     },
     Case {
         name: "make",
@@ -93,9 +99,13 @@ pub(super) fn is_exact_or_lost(backend: Backend) {
     let lab = cluster_with_recovery(backend, 2, ONLY_DEPARTURE_POINT);
     let away = CASES.each_ref().map(|case| (case, start(&lab, case, "away")));
     let native = CASES.each_ref().map(|case| case.loss.is_none().then(|| start(&lab, case, "native")));
-    for (_, program) in &away {
+    for (case, program) in &away {
         program.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
-        migrate(&lab, program.pid(), "n2");
+        if case.name == "home-shared" {
+            migrate_alone(&lab, program.pid(), "n2");
+        } else {
+            migrate(&lab, program.pid(), "n2");
+        }
     }
     let mount = "mkdir /tmp/mount; mount -t tmpfs tmpfs /tmp/mount; umount /tmp/mount";
     assert_eq!(lab.node(1).run(&["sh", "-ec", mount]).unwrap().code, 0);
@@ -193,6 +203,13 @@ if sys.argv[2] == "shared-memory":
     import mmap, multiprocessing
     lock, shared = multiprocessing.Lock(), mmap.mmap(-1, 4096)
     shared[0] = 7
+if sys.argv[2] == "home-shared":
+    import mmap
+    shared, (reader, writer) = mmap.mmap(-1, 4096), os.pipe()
+    if os.fork() == 0:
+        os.close(writer)
+        os.read(reader, 1)
+        os._exit(0)
 if sys.argv[2] in ("make", "random"):
     _thread.start_new_thread(select.epoll().poll, ())
 os.write(1, b"ready\n")

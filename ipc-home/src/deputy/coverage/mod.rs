@@ -39,6 +39,10 @@ pub enum Uncovered {
     UndoFailed,
     #[error("its user cannot read a file to which it has appended since its recovery point")]
     UnreadableOutput,
+    #[error(
+        "it has appended to a file since its recovery point, and has memory that other processes can use"
+    )]
+    SharedMemory,
 }
 
 /// The effects and undoable changes of a family since its recovery point.

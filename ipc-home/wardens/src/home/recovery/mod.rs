@@ -93,9 +93,9 @@ impl Recovery {
     /// Returns how long a covered family waits in all for a guest that has been silent for `silence`: as long as the work
     /// that a recovery would repeat. A short outage therefore never discards hours of work.
     pub(super) fn patience(&self, silence: Duration) -> Option<Duration> {
-        let point = self.point.as_ref()?;
-        let least = if point.needs_replay { REPLAY_PATIENCE_MIN } else { PATIENCE_MIN };
-        Some(point.taken_at.elapsed().saturating_sub(silence).max(least))
+        // A replay can fail, so it is no reason to give up a guest that may still answer.
+        let point = self.point.as_ref().filter(|point| !point.needs_replay)?;
+        Some(point.taken_at.elapsed().saturating_sub(silence).max(PATIENCE_MIN))
     }
 
     /// Returns what users see of the family's coverage, or `None` if recovery is off.
@@ -138,6 +138,7 @@ impl Recovery {
             point.needs_replay = deputy.coverage.has_appends();
             if is_check_due {
                 deputy.coverage.check_files();
+                restore::check_home_shared(deputy);
                 if holders::has_active_parent(deputy) {
                     deputy.coverage.end_for(Uncovered::SharedFile);
                 }
@@ -197,6 +198,3 @@ const FILE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The shortest silence after which a covered family's guest is given up.
 const PATIENCE_MIN: Duration = Duration::from_secs(10);
-
-/// The same if the recovery needs a replay, which can fail although the guest might still answer.
-const REPLAY_PATIENCE_MIN: Duration = Duration::from_secs(45);

@@ -78,6 +78,7 @@ impl Recovery {
         let point = self.point.take().ok_or(Uncovered::NoPoint)?;
         let deputy = family.deputy.as_mut().ok_or(MoveError::NoDeputies)?;
         stop_deputies(deputy, &point.image)?;
+        check_home_shared(deputy);
         deputy.coverage.rewind_to_point(&mut deputy.threads, &point.image)?;
         // A process may have been killed at home since the point.
         let pids = point.image.processes.iter().map(|process| process.pid);
@@ -134,6 +135,13 @@ pub(in crate::home) fn finish_replay(
     Ok(has_caught_up)
 }
 
+/// Ends the coverage of a family that would see the present state of home-shared memory in a replay of its past.
+pub(super) fn check_home_shared(deputy: &mut Deputy) {
+    if deputy.coverage.has_appends() && !deputy.processes.remote_access_counts().is_empty() {
+        deputy.coverage.end_for(Uncovered::SharedMemory);
+    }
+}
+
 /// Returns whether the family's changes to files could be undone now. Otherwise it is no longer covered.
 fn can_undo(deputy: &mut Deputy) -> bool {
     if has_active_holder(deputy) {
@@ -151,7 +159,7 @@ fn restore_shared_memory(memory: &StoredMemory, family: &mut Family) -> Result<(
     if family.deputy.as_ref().is_some_and(|deputy| deputy.coverage.has_appends())
         && !surviving_shared_memory(family).is_empty()
     {
-        return Err(Uncovered::SharedFile.into());
+        return Err(Uncovered::SharedMemory.into());
     }
     for (wire_id, object) in memory.shared_objects() {
         // Home has released an object that was no longer mapped or open at the point.
