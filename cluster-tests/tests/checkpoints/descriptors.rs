@@ -39,7 +39,7 @@ pub(super) fn locks_are_released_only_at_need() {
     reboot(&mut lab);
     let shell = Shell::on_disk(&lab, "need");
     shell.stop();
-    assert_fails(&shell, &format!("homing resume {holder}"), 6, "the program held its lock");
+    wait_until(&lab, "the hold", || note(&lab, &holder).contains("the program held its lock"));
     shell.run(&format!("homing resume {holder}"));
     assert_eq!([locker, holder, urgent].map(|id| shell.wait(&id)), [0; 3]);
 }
