@@ -74,13 +74,16 @@ fn refusals(shell: &Shell<'_>) {
     ];
     let rival = shell.start("sh -c 'exec idle rival 1 3<shared'");
     let job = shell.submit("--cpus 0 -- flock mutex idle job 1");
-    shell.write("short", "4711");
-    shell.write("long", &"line\n".repeat(1000));
-    shell.run("sh -c 'cp short own-short; cp long own-long'");
-    shell.write("noted", "exec 3<>$1 4>>$2; flock $3; exec idle noted$3 1");
-    let noted = ["own-short /dev/null 3", "/dev/null own-long 4"]
-        .map(|args| shell.submit(&format!("--cpus 0 -- bash noted {args}")));
-    for name in ["holder", "rival", "job", "noted3", "noted4"] {
+    shell.run("sh -c 'echo 4711 >short; seq 1000 | tee appended read >old; touch -d yesterday old'");
+    let mutexes = ["3<>short; flock", "3>>appended; flock", "3<read; flock -s", "3<>old; flock"];
+    let submit = |(index, lock)| {
+        shell.write(&format!("noted{index}"), &format!("exec {lock} 3; exec idle noted{index} 1"));
+        let job = shell.submit(&format!("--cpus 0 -- bash noted{index}"));
+        shell.pid(&format!("noted{index}"));
+        job
+    };
+    let noted: Vec<String> = mutexes.into_iter().enumerate().map(submit).collect();
+    for name in ["holder", "rival", "job"] {
         shell.pid(name);
     }
     std::thread::scope(|scope| {

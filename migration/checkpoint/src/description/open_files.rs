@@ -8,6 +8,7 @@ use machine::pid::HomePid;
 use serde::{Deserialize, Serialize};
 
 use super::{Description, EpollEntry, FileKind, Object, OpenFile, Process, SavedFile, SavedPath, Writes};
+use crate::START_UNCERTAINTY_MS;
 
 /// A lock that was taken through an open file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -119,7 +120,14 @@ impl Description {
     pub(crate) fn mutex_files(&self) -> impl Iterator<Item = &SavedPath> {
         let is_mutex = |(file, lock): &(usize, &Lock)| match self.files[*file].kind {
             FileKind::Regular { fingerprint, writes } => {
-                fingerprint.size < DATA_BYTES_MIN || lock.is_exclusive && writes < Writes::Anywhere
+                // Whoever else takes the lock of a file that this tree has written will write it too.
+                let (seconds, nanoseconds) = fingerprint.modified;
+                let modified_ms = seconds.saturating_mul(1000).saturating_add(nanoseconds / 1_000_000);
+                let started_ms =
+                    self.origin.started_unix_ms.saturating_sub(START_UNCERTAINTY_MS).cast_signed();
+                let is_written = lock.is_exclusive && writes >= Writes::Anywhere && modified_ms >= started_ms;
+                let is_whole = (lock.start, lock.length) == (0, 0);
+                fingerprint.size < DATA_BYTES_MIN || is_whole && !is_written
             }
             FileKind::Directory | FileKind::Special => true,
             FileKind::Unlinked { .. } => false,

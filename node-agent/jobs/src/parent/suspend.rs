@@ -66,9 +66,9 @@ impl Suspender {
             memory_limit_bytes: self.launch.setting.memory_limit_bytes(),
             precedes_reboot: cause == SuspendCause::Drain,
             releasable_locks: match cause {
-                SuspendCause::Preemption(_) => ReleasableLocks::None,
+                SuspendCause::Preemption(_) | SuspendCause::Drain => ReleasableLocks::None,
                 SuspendCause::Request => ReleasableLocks::OfData,
-                SuspendCause::Drain | SuspendCause::Shutdown => ReleasableLocks::All,
+                SuspendCause::Shutdown => ReleasableLocks::All,
             },
         };
         let order = Order {
