@@ -19,7 +19,7 @@ struct Case {
     loss: Option<&'static str>,
 }
 
-static CASES: [Case; 9] = [
+static CASES: [Case; 10] = [
     Case {
         name: "tasks",
         program: "
@@ -72,6 +72,7 @@ print(places, log.tell())",
         other: "grown 8; cat log",
         loss: None,
     },
+    Case { name: "stopped", program: "log.write(b'a'); wait_for('stop')", other: "grown 1", loss: None },
     Case {
         name: "longer-write",
         program: "
@@ -99,12 +100,16 @@ pub(super) fn is_exact_or_lost(backend: Backend) {
     let lab = cluster_with_recovery(backend, 2, ONLY_DEPARTURE_POINT);
     let away = CASES.each_ref().map(|case| (case, start(&lab, case, "away")));
     let native = CASES.each_ref().map(|case| case.loss.is_none().then(|| start(&lab, case, "native")));
+    let pid_of = |name: &str| -> u32 {
+        let text = lab.node(1).read_file(&format!("/tmp/{name}-away/pid")).unwrap();
+        String::from_utf8(text).unwrap().parse().unwrap()
+    };
     for (case, program) in &away {
         program.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
         if case.name == "home-shared" {
-            migrate_alone(&lab, program.pid(), "n2");
+            migrate_alone(&lab, pid_of(case.name), "n2");
         } else {
-            migrate(&lab, program.pid(), "n2");
+            migrate(&lab, pid_of(case.name), "n2");
         }
     }
     let mount = "mkdir /tmp/mount; mount -t tmpfs tmpfs /tmp/mount; umount /tmp/mount";
@@ -122,8 +127,20 @@ pub(super) fn is_exact_or_lost(backend: Backend) {
     let log = |case: &Case, place| lab.node(1).read_file(&format!("/tmp/{}-{place}/log", case.name)).unwrap();
     let seen = CASES.each_ref().map(|case| log(case, "away"));
 
+    let stopped = pid_of("stopped");
+    shell(&lab, &format!("kill -STOP {stopped}"));
+    let status = format!("/proc/{stopped}/status");
+    let wait_for_state = |states: &[&str]| {
+        wait_for("the stop", || {
+            let status = String::from_utf8(lab.node(1).read_file(&status).unwrap()).unwrap();
+            states.iter().any(|state| status.contains(state))
+        });
+    };
+    wait_for_state(&["(stopped)", "(tracing stop)"]);
     kill_guest_wardens(&lab);
     wait_for_events(&lab, RECOVERED, native.iter().flatten().count());
+    wait_for_state(&["(stopped)"]);
+    shell(&lab, &format!("kill -CONT {stopped}"));
     for (((case, program), native), seen) in away.into_iter().zip(native).zip(seen) {
         if let Some(native) = native {
             shell(&lab, &format!("touch /tmp/{0}-away/stop /tmp/{0}-native/stop", case.name));
@@ -190,6 +207,11 @@ def has_helper():
         return False
 os.mkdir(sys.argv[1])
 os.chdir(sys.argv[1])
+# The lab's nsenter would stop with its child, and never continue.
+if sys.argv[2] == "stopped" and (child := os.fork()):
+    os._exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+with open("pid", "w") as file:
+    file.write(str(os.getpid()))
 log, done = open("log", "wb", 0), None
 os.utime("log", (1, 1))
 for name in "source", "task":

@@ -78,7 +78,6 @@ struct Thread {
 #[derive(Debug)]
 enum State {
     Running(Running, AfterCall),
-    JobStopped(Running),
     /// The thread is outside any system call, and receives this signal when it is released, or none for 0.
     Held(Stopped, i32),
 }
@@ -139,7 +138,6 @@ impl Replay {
         }
         let next = match state {
             State::Running(task, after) => self.on_stop(pid, task.stopped(), event, after),
-            State::JobStopped(task) => self.on_stop(pid, task.stopped(), event, AfterCall::Nothing),
             held @ State::Held(..) => Ok(held),
         };
         self.put(pid, tid, next);
@@ -179,7 +177,7 @@ impl Replay {
     pub fn release(&mut self) {
         let held = self.threads.drain().filter_map(|(_, thread)| match thread.state {
             State::Held(task, signal) => Some((task, signal)),
-            State::Running(..) | State::JobStopped(_) => None,
+            State::Running(..) => None,
         });
         // A thread that another one kills cannot be detached, and must not get a SIGKILL when this process exits.
         let held: Vec<_> = held.filter(|(task, _)| task.set_options(BASE_PTRACE_OPTIONS).is_ok()).collect();
@@ -210,7 +208,7 @@ impl Replay {
     fn stop_threads(&mut self, phase: Phase) {
         self.phase = phase;
         for thread in self.threads.values() {
-            if let State::Running(task, _) | State::JobStopped(task) = &thread.state {
+            if let State::Running(task, _) = &thread.state {
                 // The exit of a thread that has died is reported anyway.
                 let _ = task.interrupt();
             }
@@ -223,7 +221,7 @@ impl Replay {
         let is_busy = |tid: &LocalPid| matches!(procfs::state_letter(&tid.to_string()), Ok('R' | 'D'));
         if std::mem::replace(&mut self.remaining_bytes, remaining_bytes) != remaining_bytes {
             self.stalled_for = Duration::ZERO;
-        } else if !self.threads.values().any(|thread| matches!(thread.state, State::JobStopped(_))) {
+        } else {
             self.stalled_for +=
                 if self.threads.keys().any(is_busy) { elapsed / SLOWDOWN_MAX } else { elapsed };
         }
@@ -255,9 +253,7 @@ impl Replay {
                 }
                 self.proceed(task, number)
             }
-            Event::Stop(number) if number != libc::SIGTRAP && self.phase == Phase::Running => {
-                Ok(State::JobStopped(task.resume(ResumeMode::Listen, 0)?))
-            }
+            // A stopped family catches up too, or a suspension would wait for it. The kernel stops it again at its release.
             Event::Stop(_) => self.proceed(task, 0),
             // Any other stop is within a call.
             _ => Ok(State::Running(task.resume(ResumeMode::Syscall, 0)?, after)),
