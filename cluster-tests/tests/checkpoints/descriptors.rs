@@ -19,11 +19,11 @@ pub(super) fn are_exact_or_refused() {
     state_is_native(&with_scripts(&lab, "state"));
     locks_of_others(&with_scripts(&lab, "others"));
     a_newer_database_is_left_alone(&with_scripts(&lab, "database"));
-    a_mutex_needs_consent(&with_scripts(&lab, "mutex"));
+    a_released_lock_needs_consent(&with_scripts(&lab, "mutex"));
     a_nameless_file_outlives_its_directory(&Shell::new(&lab, "nameless"));
 }
 
-/// A job with a lock is not preempted, and one with a mutex survives a reboot.
+/// A job with a lock is not preempted, but survives a reboot.
 pub(super) fn locks_are_released_only_at_need() {
     let mut lab = cluster(1, ONE_CORE);
     let shell = Shell::on_disk(&lab, "need");
@@ -39,8 +39,10 @@ pub(super) fn locks_are_released_only_at_need() {
     reboot(&mut lab);
     let shell = Shell::on_disk(&lab, "need");
     shell.stop();
-    wait_until(&lab, "the hold", || note(&lab, &holder).contains("the program held its lock"));
-    shell.run(&format!("homing resume {holder}"));
+    for id in [&locker, &holder] {
+        wait_until(&lab, "the hold", || note(&lab, id).contains("the program held its lock"));
+        shell.run(&format!("homing resume {id}"));
+    }
     assert_eq!([locker, holder, urgent].map(|id| shell.wait(&id)), [0; 3]);
 }
 
@@ -53,11 +55,11 @@ fn state_is_native(shell: &Shell<'_>) {
     let original = start(shell, checks);
     let pid = original.pid();
     stop(shell, original, "saved");
-    stop(shell, restore(shell, "saved"), "again");
-    assert_eq!(shell.finish(restore(shell, "again")), native);
+    stop(shell, restore(shell, "--ignore-missing saved"), "again");
+    assert_eq!(shell.finish(restore(shell, "--ignore-missing again")), native);
     shell.run("truncate -s 0 watched");
     take_pid(shell, pid);
-    assert_eq!(shell.run("homing restore again"), native);
+    assert_eq!(shell.run("homing restore --ignore-missing again"), native);
 }
 
 fn refusals(shell: &Shell<'_>) {
@@ -75,7 +77,13 @@ fn refusals(shell: &Shell<'_>) {
     let rival = shell.start("sh -c 'exec idle rival 1 3<shared'");
     let job = shell.submit("--cpus 0 -- flock mutex idle job 1");
     shell.run("sh -c 'echo 4711 >short; seq 1000 | tee appended read >old; touch -d yesterday old'");
-    let mutexes = ["3<>short; flock", "3>>appended; flock", "3<read; flock -s", "3<>old; flock"];
+    let mutexes = [
+        "3<>short; flock",
+        "3>>appended; flock",
+        "3<read; flock -s",
+        "3<>old; flock",
+        "3<>new; seq 1000 >&3; flock",
+    ];
     let submit = |(index, lock)| {
         shell.write(&format!("noted{index}"), &format!("exec {lock} 3; exec idle noted{index} 1"));
         let job = shell.submit(&format!("--cpus 0 -- bash noted{index}"));
@@ -104,23 +112,21 @@ fn refusals(shell: &Shell<'_>) {
 
 fn real_programs(shell: &Shell<'_>) {
     shell.write("follow", FOLLOW);
-    let jobs = [
+    let commands = [
         ("sqlite", "python3 writer.py sqlite rows.db"),
         ("h5py", "python3 writer.py h5py rows.h5"),
         ("follow", "bash follow"),
     ];
-    let jobs = jobs.map(|(name, command)| (name, shell.submit(&format!("--cpus 0 -- {command}"))));
-    for (name, id) in &jobs {
+    let programs = commands.map(|(name, command)| {
+        let mut running = shell.start(command);
         shell.pid(name);
-        for _ in 0..by_tier(2, 5, 20) {
-            shell.run(&format!("homing suspend {id}"));
-            shell.run(&format!("homing resume {id}"));
+        for round in 0..by_tier(2, 5, 20) {
+            stop(shell, running, &format!("{name}-{round}"));
+            running = restore(shell, &format!("--ignore-missing {name}-{round}"));
         }
-    }
-    shell.stop();
-    for (name, id) in jobs {
-        assert_eq!((shell.wait(&id), shell.run(&format!("homing logs {id}"))), (0, "exact".into()), "{name}");
-    }
+        running
+    });
+    assert_eq!(programs.map(|running| shell.finish(running)), ["exact"; 3]);
 }
 
 fn locks_of_others(shell: &Shell<'_>) {
@@ -137,14 +143,16 @@ fn locks_of_others(shell: &Shell<'_>) {
     }
 
     // The other program comes and goes after the restore has checked the files.
-    let restoring =
-        shell.start(&format!("pause_at paused {} '' -- homing restore --truncate saved", libc::SYS_ptrace));
+    let restoring = shell.start(&format!(
+        "pause_at paused {} '' -- homing restore --ignore-missing --truncate saved",
+        libc::SYS_ptrace
+    ));
     while_paused(shell, || _ = shell.run("flock -n whole sh -c 'printf more >>whole'"));
     let refused = restoring.finish(wait_timeout()).unwrap();
     assert!(String::from_utf8_lossy(&refused.stderr).contains("whole has grown"), "{refused:?}");
     assert_eq!((refused.code, shell.read("whole")), (125, "data".repeat(128) + "more"));
     shell.run("truncate -s 512 whole");
-    shell.finish(restore(shell, "saved"));
+    shell.finish(restore(shell, "--ignore-missing saved"));
 }
 
 /// The journal is a temporary file, which the other program deletes. The old one would undo that program's change.
@@ -164,7 +172,7 @@ fn a_newer_database_is_left_alone(shell: &Shell<'_>) {
     assert_eq!(execute("select count(*) from rows"), "[(0,)]");
 }
 
-fn a_mutex_needs_consent(shell: &Shell<'_>) {
+fn a_released_lock_needs_consent(shell: &Shell<'_>) {
     let original = shell.start("flock mutex idle holder 1");
     shell.pid("holder");
     stop(shell, original, "saved");

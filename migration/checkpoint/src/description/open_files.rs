@@ -7,8 +7,7 @@ use itertools::Itertools;
 use machine::pid::HomePid;
 use serde::{Deserialize, Serialize};
 
-use super::{Description, EpollEntry, FileKind, Object, OpenFile, Process, SavedFile, SavedPath, Writes};
-use crate::START_UNCERTAINTY_MS;
+use super::{Description, EpollEntry, FileKind, Object, OpenFile, Process, SavedFile, SavedPath};
 
 /// A lock that was taken through an open file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -115,24 +114,15 @@ impl Description {
         files.flat_map(|(file, locks)| locks.iter().map(move |lock| (file, lock)))
     }
 
-    /// Iterates over the files whose locks evidently protect something else than their content. Such a file does not
-    /// show whether another program has had its lock.
-    pub(crate) fn mutex_files(&self) -> impl Iterator<Item = &SavedPath> {
-        let is_mutex = |(file, lock): &(usize, &Lock)| match self.files[*file].kind {
-            FileKind::Regular { fingerprint, writes } => {
-                // Whoever else takes the lock of a file that this tree has written will write it too.
-                let (seconds, nanoseconds) = fingerprint.modified;
-                let modified_ms = seconds.saturating_mul(1000).saturating_add(nanoseconds / 1_000_000);
-                let started_ms =
-                    self.origin.started_unix_ms.saturating_sub(START_UNCERTAINTY_MS).cast_signed();
-                let is_written = lock.is_exclusive && writes >= Writes::Anywhere && modified_ms >= started_ms;
-                let is_whole = (lock.start, lock.length) == (0, 0);
-                fingerprint.size < DATA_BYTES_MIN || is_whole && !is_written
-            }
-            FileKind::Directory | FileKind::Special => true,
-            FileKind::Unlinked { .. } => false,
-        };
-        self.locks().filter(is_mutex).map(|(file, _)| &self.files[file].path).sorted().dedup()
+    /// Iterates over the locked files that other programs can open. A lock can protect any other file, so none shows whether
+    /// another program has had it.
+    pub(crate) fn locked_files(&self) -> impl Iterator<Item = &SavedPath> {
+        let files = self.locks().map(|(file, _)| &self.files[file]);
+        files
+            .filter(|file| !matches!(file.kind, FileKind::Unlinked { .. }))
+            .map(|file| &file.path)
+            .sorted()
+            .dedup()
     }
 
     /// Iterates over the indices of the files that inotify watches.
@@ -166,6 +156,3 @@ pub(crate) const WATCH_ID_MAX: i32 = 10_000;
 
 /// The extended attribute that holds a file's ACL.
 pub(crate) const ACL_ATTRIBUTE: &str = "system.posix_acl_access";
-
-/// A locked file below this size holds a note such as a PID. SQLite's smallest page has this size.
-const DATA_BYTES_MIN: u64 = 512;

@@ -181,8 +181,8 @@ impl<'a> Restorer<'a> {
         let files = Files::check(tree, grown);
         let shifted = files.iter().flat_map(|files| open_files::shifted_directories(tree, files));
         lacking.extend(shifted.map(|path| (path.clone(), Obstacle::OtherPositions)));
-        let mutexes = files.iter().flat_map(|_| tree.mutex_files());
-        lacking.extend(mutexes.map(|path| (path.clone(), Obstacle::Unlocked)));
+        let locked = files.iter().flat_map(|_| tree.locked_files());
+        lacking.extend(locked.map(|path| (path.clone(), Obstacle::Unlocked)));
         doubts::check(lacking, guessed, |lacking| temporary::copy_deleted(tree, lacking))?;
         temporary::claim(tree);
         Ok(Restorer { checkpoint, files: files? })

@@ -9,7 +9,7 @@ use super::descriptors::Opened;
 use super::files::FileTable;
 use super::outsiders::{MappedInode, Outsiders};
 use super::tree::inner_id;
-use super::{Order, ReleasableLocks, SaveError};
+use super::{Order, SaveError};
 use crate::description::{Description, Lock, LockKind, Object};
 
 /// A line of `/proc/locks`; see proc_locks(5).
@@ -120,28 +120,16 @@ pub(super) fn check_locks_of_mappings(
     Ok(())
 }
 
-/// Checks that a job's suspension may release its locks.
+/// Refuses a job's suspension that would release a lock or miss a watched change, unless the job would otherwise be lost.
 pub(super) fn check_releasable(tree: &Description, order: &Order) -> Result<(), SaveError> {
-    let releasable = order.job.as_ref().map_or(ReleasableLocks::All, |job| job.releasable_locks);
-    // A watched file is expected to change, and the job could then not continue.
-    if let (ReleasableLocks::None, Some(file)) = (releasable, tree.watched_files().next()) {
-        return Err(SaveError::obstacle(format!(
-            "it watches {}, which may change meanwhile",
-            tree.files[file].path
-        )));
+    if order.job.as_ref().is_none_or(|job| job.is_last_chance) {
+        return Ok(());
     }
-    let kept = match releasable {
-        ReleasableLocks::None => tree
-            .locks()
-            .map(|(file, _)| &tree.files[file])
-            .find(|file| file.is_needed())
-            .map(|file| &file.path),
-        ReleasableLocks::OfData => tree.mutex_files().next(),
-        ReleasableLocks::All => None,
-    };
-    kept.map_or(Ok(()), |path| {
-        Err(SaveError::obstacle(format!(
-            "it holds a lock on {path}, which another program could take unnoticed"
-        )))
-    })
+    let locked = tree
+        .locked_files()
+        .map(|path| format!("it holds a lock on {path}, which another program could take unnoticed"));
+    let watched = tree
+        .watched_files()
+        .map(|file| format!("it watches {}, which may change meanwhile", tree.files[file].path));
+    locked.chain(watched).next().map_or(Ok(()), |reason| Err(SaveError::obstacle(reason)))
 }

@@ -86,21 +86,9 @@ pub struct JobScope {
     pub memory_limit_bytes: Option<u64>,
     /// Whether a reboot follows, so that all temporary files must be saved.
     pub precedes_reboot: bool,
-    /// The locks that the job may give up.
+    /// Whether the node shuts down, so that a job which is not saved is lost.
     #[serde(default)]
-    pub releasable_locks: ReleasableLocks,
-}
-
-/// The file locks that a suspension may release. Another program can then take them, which can keep the job from continuing.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub enum ReleasableLocks {
-    /// None, because the job's user has not asked for the suspension.
-    #[default]
-    None,
-    /// Those whose files would show another program's work.
-    OfData,
-    /// Also mutexes, because the job would otherwise be lost.
-    All,
+    pub is_last_chance: bool,
 }
 
 /// A summary of a finished checkpoint.

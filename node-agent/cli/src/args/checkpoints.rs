@@ -30,7 +30,7 @@ pub struct RestoreArgs {
     /// Discard what has been added to the program's output files since the checkpoint
     #[arg(long)]
     pub truncate: bool,
-    /// Continue without the lost temporary files and directory positions that the program may not need, and although another program may have had its mutex
+    /// Continue without the lost temporary files and directory positions that the program may not need, and although another program may have had its file locks
     #[arg(long)]
     pub ignore_missing: bool,
     /// Continue with this command's groups, although the program had others

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use checkpoint::Progress;
 use checkpoint::caller::HELPER_SUBCOMMAND;
 use checkpoint::link::Link;
-use checkpoint::save::{self, Destination, ExpectedProcess, JobScope, Order, ReleasableLocks};
+use checkpoint::save::{self, Destination, ExpectedProcess, JobScope, Order};
 use cluster::queue::SuspendCause;
 use machine::pid::LocalPid;
 use machine::runs::FileId;
@@ -65,11 +65,7 @@ impl Suspender {
             pipes: self.pipes,
             memory_limit_bytes: self.launch.setting.memory_limit_bytes(),
             precedes_reboot: cause == SuspendCause::Drain,
-            releasable_locks: match cause {
-                SuspendCause::Preemption(_) | SuspendCause::Drain => ReleasableLocks::None,
-                SuspendCause::Request => ReleasableLocks::OfData,
-                SuspendCause::Shutdown => ReleasableLocks::All,
-            },
+            is_last_chance: cause == SuspendCause::Shutdown,
         };
         let order = Order {
             program: LocalPid::new(program.pid),
