@@ -30,7 +30,7 @@ pub(crate) enum Query {
     Returned(i64, [u64; 2]),
     /// This option of prctl(2) writes it as an `int`.
     Written(u64),
-    /// It is 1 if a new mapping is locked.
+    /// The value is 1 if a new mapping is locked.
     LockedMapping,
 }
 

@@ -11,9 +11,9 @@ use super::{
 
 struct Case {
     name: &'static str,
-    /// What the program does at its guest, after [`PRELUDE`].
+    /// The code that the program runs at its guest, after [`PRELUDE`].
     program: &'static str,
-    /// What another process does meanwhile. `grown N` waits until `stat` shows as many bytes of the log.
+    /// The commands that another process runs meanwhile. `grown N` waits until `stat` shows as many bytes of the log.
     other: &'static str,
     /// Why the program is not recovered. Otherwise its result is the native one.
     loss: Option<&'static str>,
@@ -194,7 +194,7 @@ const OTHER_PRELUDE: &str = "grown() { until [ $(stat -c %s log) -ge $1 ]; do sl
     until [ -e link ]; do sleep 0.05; done
     sleep 1000 >/dev/null 2>&1 & echo $! >helper; touch go";
 
-/// It pauses after `go` because file times cannot order the events of one clock tick.
+/// A program pauses after `go` because file times cannot order the events of one clock tick.
 const PRELUDE: &str = r#"
 import _thread, os, select, sys, time
 def wait_for(path):

@@ -55,7 +55,7 @@ pub(crate) struct Watch {
     pub(crate) mask: u32,
 }
 
-/// What the copy of a deleted file gets once it has its content.
+/// The attributes that the copy of a deleted file gets once it has its content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UnlinkedAttributes {
     /// The permissions, with the set-ID bits if the file is the user's.

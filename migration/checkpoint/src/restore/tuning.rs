@@ -149,5 +149,5 @@ pub(super) fn with_group_of(pid: LocalPid, work: impl FnOnce() -> io::Result<()>
 
 const NUMA_POLICY: &str = "NUMA policy";
 
-/// The kernel reads one bit less of a node mask than it is told.
+/// The kernel reads one bit less of a node mask than its argument says.
 const MAXNODE: u64 = Mask::BITS as u64 + 1;

@@ -25,26 +25,26 @@ pub(super) struct Call {
     pub(super) args: [u64; 6],
 }
 
-/// What happens to a call that is about to start.
+/// The treatment of a call that is about to start.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Verdict {
     Run(Check),
-    /// It is skipped, and has this result.
+    /// The call is skipped, and has this result.
     Return(i64),
-    /// It is a `write` whose first bytes, this many, are the last to be repeated.
+    /// The call is a `write` whose first bytes, this many, are the last to be repeated.
     WriteRest(u64),
-    /// It must wait until the family has caught up.
+    /// The call must wait until the family has caught up.
     Hold(Divergence),
     Fail(Divergence),
 }
 
-/// What to check before a thread may see the result of its call.
+/// The check that must pass before a thread may see the result of its call.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Check {
     Nothing,
-    /// It has received no data or event.
+    /// The call has received no data or event.
     Receives,
-    /// It has continued a sleep or a `poll`, and no descriptor is ready.
+    /// The call has continued a sleep or a `poll`, and no descriptor is ready.
     Resumes,
     /// The file of this descriptor is unchanged.
     Reads(i32),

@@ -82,7 +82,7 @@ enum State {
     Held(Stopped, i32),
 }
 
-/// What to do when a thread's system call returns.
+/// The step that follows a thread's system call.
 #[derive(Debug)]
 enum AfterCall {
     Nothing,
