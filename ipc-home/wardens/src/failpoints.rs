@@ -22,12 +22,13 @@
 //! - `home.recorded` and `home.committed`, after an epoch has been recorded and committed.
 //!
 //! During a recovery point, the sides are named `home-point` and `guest-point`, so that points do not count as migrations.
+//! `home.send program` and `home.ask clocks` keep their names, because they are steps of neither.
 
 use std::cell::Cell;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use std::{env, io};
+use std::{env, fmt, io};
 
 use machine::sys::kernel;
 use machine::time_namespace::Clocks;
@@ -50,10 +51,15 @@ pub(super) fn enable_from_env() -> Result<(), RunError> {
     Ok(())
 }
 
-/// Kills or stops this process if this is the configured failpoint.
+/// Kills or stops this process if this step of a migration or recovery point is the configured failpoint.
 pub(super) fn trigger_if_set(side: &str, step: &str) {
+    trigger_by_name(format_args!("{side}{}.{step}", if IS_IN_POINT.get() { "-point" } else { "" }));
+}
+
+/// Kills or stops this process if `name` is the configured failpoint, whether or not a recovery point is being taken.
+pub(super) fn trigger_by_name(name: fmt::Arguments) {
     if let Some(InjectedFault::Signal { failpoint, occurrence, signal }) = ENABLED_FAULT.get()
-        && *failpoint == format!("{side}{}.{step}", if IS_IN_POINT.get() { "-point" } else { "" })
+        && *failpoint == name.to_string()
         && FAILPOINT_HITS.fetch_add(1, Ordering::Relaxed) + 1 == *occurrence
     {
         // Signalling the own process cannot fail.

@@ -220,7 +220,7 @@ impl HomeWarden {
             }
             ToHome::Ping => self.guests.answer_probe(incarnation),
             ToHome::AskClocks(query_id) => {
-                failpoints::trigger_if_set("home", "ask clocks");
+                failpoints::trigger_by_name(format_args!("home.ask clocks"));
                 match self.family.context.family_clocks() {
                     // Ignore the error if the guest warden has been dismissed.
                     Ok(clocks) => {

@@ -270,7 +270,7 @@ impl PendingExecs {
             }
             guest.send_large(ToGuest::Adopt { id, program, digest, contents, restrictions, frozen_at })?;
         } else {
-            failpoints::trigger_if_set("home", "send program");
+            failpoints::trigger_by_name(format_args!("home.send program"));
             guest.send_large(ToGuest::NewProgram { id, program, digest, contents })?;
         }
         let (guest, sent_at) = (guest.incarnation, Instant::now());
