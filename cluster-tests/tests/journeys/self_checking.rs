@@ -90,7 +90,7 @@ fn execs(home: &LabNode, length: RunLength) -> Scenario {
 }
 
 fn sharing(home: &LabNode, length: RunLength) -> Scenario {
-    scenario(home, GuestProgram::Sharing, &[length.select("30000", "1000000")], Work::Computes)
+    scenario(home, GuestProgram::Sharing, &[length.select("45000", "1000000")], Work::Computes)
 }
 
 fn readings(home: &LabNode, length: RunLength) -> Scenario {
