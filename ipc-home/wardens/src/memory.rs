@@ -173,7 +173,12 @@ pub(super) const FIRST_SHARED_OBJECT_ID: u32 = 1 << 30;
 
 /// Returns whether a PID field identifies a shared memory object.
 pub(super) fn is_shared_object(pid: HomePid) -> bool {
-    pid.get() >= FIRST_SHARED_OBJECT_ID
+    shared_object_index(pid).is_some()
+}
+
+/// Returns the position in the transfer of the shared memory object that a PID field identifies.
+pub(super) fn shared_object_index(pid: HomePid) -> Option<u32> {
+    pid.get().checked_sub(FIRST_SHARED_OBJECT_ID)
 }
 
 /// The receiver's acknowledgement that it has applied all memory messages before a `Barrier` or `FinalBarrier` barrier.

@@ -7,7 +7,7 @@ use migration::travel::pages::PAGE;
 use tokio::sync::Mutex;
 
 use super::error::ReceiveError;
-use crate::memory::FIRST_SHARED_OBJECT_ID;
+use crate::memory::shared_object_index;
 use crate::point_store::{PointWriter, SHARED_BYTES_MAX, Update};
 
 /// The receiver of one transfer that becomes a recovery point.
@@ -26,9 +26,7 @@ impl PointSink {
     /// Stores an update. The store reports its own failures to the point's owner.
     pub(super) async fn push(&self, update: Update) -> Result<(), ReceiveError> {
         let is_object = |pid: &HomePid| {
-            pid.get()
-                .checked_sub(FIRST_SHARED_OBJECT_ID)
-                .is_some_and(|index| u64::from(index) < SHARED_BYTES_MAX / PAGE)
+            shared_object_index(*pid).is_some_and(|index| u64::from(index) < SHARED_BYTES_MAX / PAGE)
         };
         let is_valid = match &update {
             Update::Layout(pid, plan) if is_object(pid) => {

@@ -19,7 +19,7 @@ use rangemap::RangeSet;
 
 use super::page_digests::DigestMap;
 use super::process::PageSource;
-use crate::memory::{FIRST_SHARED_OBJECT_ID, LayoutPlan};
+use crate::memory::{FIRST_SHARED_OBJECT_ID, LayoutPlan, shared_object_index};
 
 /// The shared memory objects of one transfer, in order of discovery.
 #[derive(Default)]
@@ -86,7 +86,7 @@ impl SharedMemory {
 
     /// Returns the object with this wire ID, the number that stands in for a PID in memory messages.
     pub(super) fn by_wire_id(&mut self, wire_id: HomePid) -> Option<&mut SharedObject> {
-        self.0.get_mut(usize::try_from(wire_id.get().checked_sub(FIRST_SHARED_OBJECT_ID)?).ok()?)
+        self.0.get_mut(usize::try_from(shared_object_index(wire_id)?).ok()?)
     }
 
     /// Returns the numbers that identify the shared memory objects in the PID field of memory messages.

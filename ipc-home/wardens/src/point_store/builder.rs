@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use rangemap::RangeSet;
 
 use super::pages::{Extent, PointFile, SLOT_BYTES, StoredMemory, StoredProcess, UnnamedFile, WriteAccess};
-use super::{Destination, StoreError};
+use super::{Destination, SHARED_BYTES_MAX, StoreError};
 use crate::memory::{LayoutPlan, is_shared_object};
 
 /// A point that is being written.
@@ -119,7 +119,7 @@ impl MemoryBuilder {
                         content.extend_from_slice(page);
                     }
                 }
-                if locked_pages.len() > LOCKED_PAGES_MAX {
+                if locked_pages.len() as u64 > LOCKED_PAGES_MAX {
                     return Err(StoreError::UnsupportedMemory);
                 }
                 drop(locked_pages);
@@ -185,4 +185,4 @@ fn intersect(one: &Range<u64>, other: &Range<u64>) -> Range<u64> {
 }
 
 /// Maximum number of locked and shared pages that a warden keeps in its own memory, for two successive points.
-const LOCKED_PAGES_MAX: usize = 512;
+const LOCKED_PAGES_MAX: u64 = 2 * SHARED_BYTES_MAX / PAGE;

@@ -7,7 +7,7 @@ use itertools::Itertools;
 use machine::pid::HomePid;
 use serde::{Deserialize, Serialize};
 
-use super::{Description, EpollEntry, FileKind, Object, OpenFile, Process, SavedFile, SavedPath};
+use super::{Description, EpollEntry, Object, OpenFile, Process, SavedFile, SavedPath};
 
 /// A lock that was taken through an open file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -118,11 +118,7 @@ impl Description {
     /// another program has had it.
     pub(crate) fn locked_files(&self) -> impl Iterator<Item = &SavedPath> {
         let files = self.locks().map(|(file, _)| &self.files[file]);
-        files
-            .filter(|file| !matches!(file.kind, FileKind::Unlinked { .. }))
-            .map(|file| &file.path)
-            .sorted()
-            .dedup()
+        files.filter(|file| file.is_needed()).map(|file| &file.path).sorted().dedup()
     }
 
     /// Iterates over the indices of the files that inotify watches.
