@@ -13,8 +13,10 @@ import socket
 import struct
 import subprocess
 import sys
+import termios
 import threading
 import time
+import tty
 from collections.abc import Callable, Iterator
 
 Check = Iterator[object]
@@ -193,6 +195,146 @@ def locks() -> Check:
     end_child(child)
 
 
+def tcp_listener(host: str = "127.0.0.1", port: int = 0) -> socket.socket:
+    """Returns a listener without SO_REUSEADDR, so that TIME_WAIT would keep a restore from its port."""
+    listener = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+    listener.bind((host, port))
+    listener.listen(2)
+    return listener
+
+
+def tcp_pair(listener: socket.socket, host: str = "127.0.0.1") -> tuple[socket.socket, socket.socket]:
+    return socket.create_connection((host, listener.getsockname()[1])), listener.accept()[0]
+
+
+def abort(*ends: socket.socket) -> None:
+    for end in ends:
+        end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        end.close()
+
+
+def tcp() -> Check:
+    both, gone = tcp_listener("::"), tcp_listener()
+    (near, far), (asking, asked), (left, closed) = tcp_pair(both), tcp_pair(both, "::1"), tcp_pair(gone)
+    corked, behind = tcp_pair(gone)
+    gone.close()
+    # Most of these bytes stay in the sender's queue.
+    content = os.urandom(1 << 20)
+    content = content[: near.send(content, socket.MSG_DONTWAIT)]
+    far.send(b"back")
+    asking.send(b"question")
+    asking.shutdown(socket.SHUT_WR)
+    closed.send(b"last")
+    closed.close()
+    behind.shutdown(socket.SHUT_RD)
+    options = {
+        (socket.SOL_TCP, socket.TCP_NODELAY): 1,
+        (socket.SOL_TCP, socket.TCP_KEEPIDLE): 77,
+        (socket.SOL_TCP, socket.TCP_USER_TIMEOUT): 900_000,
+        (socket.SOL_TCP, socket.TCP_CORK): 1,
+        (socket.SOL_IP, socket.IP_TOS): 16,
+        (socket.SOL_SOCKET, socket.SO_KEEPALIVE): 1,
+        (socket.SOL_SOCKET, socket.SO_RCVLOWAT): 2,
+        (socket.SOL_SOCKET, socket.SO_SNDBUF): 50_000,
+    }
+    for end in both, corked:
+        for key, value in options.items():
+            end.setsockopt(*key, value)
+    corked.send(b"held")
+    poller = select.epoll()
+    poller.register(far, select.EPOLLIN | select.EPOLLONESHOT)
+    assert poller.poll()
+    ends = [near, far, asking, asked, left, corked, behind]
+    addresses = [(end.getsockname(), end.getpeername()) for end in ends], both.getsockname()
+    yield
+    yield addresses == ([(end.getsockname(), end.getpeername()) for end in ends], both.getsockname()), poller.poll(0)
+    yield [[end.getsockopt(*key) for key in options] for end in (both, corked)]
+    yield [[end.getsockopt(socket.SOL_SOCKET, n) for n in (2, 9, 18, 72)] for end in (both, *ends)]
+    yield struct.unpack_from("I", both.getsockopt(socket.SOL_TCP, socket.TCP_INFO, 32), 28)
+    near.send(b"more")
+    yield far.recv(len(content) + 4, socket.MSG_WAITALL) == content + b"more", near.recv(9)
+    yield asked.recv(99), asked.recv(9), asked.send(b"answer"), asking.recv(9), outcome(lambda: asking.send(b"."))
+    select.select([behind], [], [])
+    while fcntl.ioctl(corked, termios.TIOCOUTQ, bytes(4)) != bytes(4):
+        time.sleep(0.01)
+    yield left.recv(9), left.recv(9), behind.recv(9), behind.recv(9)
+    later = tcp_pair(both)
+    yield later[1].getsockopt(socket.SOL_TCP, socket.TCP_KEEPIDLE)
+    abort(*ends, *later)
+
+
+def take_terminal(slave: int) -> None:
+    os.setsid()
+    fcntl.ioctl(slave, termios.TIOCSCTTY, 0)
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+
+
+def terminals() -> Check:
+    unused, (master, slave), (left, closed) = os.openpty(), os.openpty(), os.openpty()
+    tty.setraw(closed)
+    os.write(closed, b"last\n")
+    for end in *unused, closed:
+        os.close(end)
+    attributes = termios.tcgetattr(slave)
+    attributes[3] &= ~termios.ECHO
+    attributes[6][termios.VERASE] = b"#"
+    termios.tcsetattr(slave, termios.TCSANOW, attributes)
+    termios.tcsetwinsize(master, (33, 99))
+    os.fchmod(slave, 0o640)
+    child, name = in_child(lambda: take_terminal(slave)), os.ttyname(slave)
+    os.write(slave, b"unread\n")
+    os.write(master, b"half\x16\n\x16#x")
+    yield
+    yield termios.tcgetattr(slave), termios.tcgetwinsize(slave), os.fstat(slave).st_mode, os.ttyname(slave) == name
+    yield os.read(master, 99), select.select([slave], [], [], 0)[0], os.write(master, b"#line\n"), os.read(slave, 99)
+    yield os.read(left, 99), outcome(lambda: os.read(left, 99)), os.tcgetpgrp(master) == child
+    os.write(master, b"\x03")
+    yield os.waitpid(child, 0)[1]
+
+
+def served() -> Check:
+    listener = tcp_listener(port=4711)
+    yield
+    yield listener.accept()[0].recv(9)
+
+
+def foreign_listener() -> Check:
+    listener = tcp_listener(port=4712)
+    yield
+    listener.close()
+
+
+def foreign_peer() -> Check:
+    end = socket.create_connection(("127.0.0.1", 4712))
+    yield
+    end.close()
+
+
+def urgent_mark() -> Check:
+    near, far = tcp_pair(tcp_listener())
+    near.send(b"before!", socket.MSG_OOB)
+    near.send(b"after")
+    select.select([], [], [far])
+    far.recv(1, socket.MSG_OOB)
+    yield
+    assert far.recv(9) + far.recv(9) == b"beforeafter"
+
+
+def typed_ahead() -> Check:
+    master, slave = os.openpty()
+    os.write(master, b"line\n")
+    yield
+    assert os.read(slave, 9) == b"line\n"
+
+
+def shared_terminal() -> Check:
+    _, slave = os.openpty()
+    # The grandchild ends with the SIGHUP that its leader's end causes.
+    child = in_child(lambda: (take_terminal(slave), in_child(lambda: None)))
+    yield
+    end_child(child)
+
+
 def rebound() -> Check:
     old, new = listen("rebound"), listen("rebound")
     yield
@@ -218,12 +360,13 @@ def watched_directory() -> Check:
     yield
 
 
-checks = [globals()[name]() for name in sys.argv[1:]]
-for check in checks:
-    next(check)
-with open(f"{sys.argv[1]}.pid", "w") as pid_file:
-    print(os.getpid(), file=pid_file)
-while not os.path.exists("stop"):
-    time.sleep(0.02)
-for check in checks:
-    print(*check, sep="\n")
+if __name__ == "__main__":
+    checks = [globals()[name]() for name in sys.argv[1:]]
+    for check in checks:
+        next(check)
+    with open(f"{sys.argv[1]}.pid", "w") as pid_file:
+        print(os.getpid(), file=pid_file)
+    while not os.path.exists("stop"):
+        time.sleep(0.02)
+    for check in checks:
+        print(*check, sep="\n")

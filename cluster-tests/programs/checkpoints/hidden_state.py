@@ -51,36 +51,37 @@ def hold_and_wait() -> None:
     wait()
 
 
-name, action, *numbers = sys.argv[1:]
-if action in ("landlock", "no-new-privs"):
-    restrict_and_wait()
-elif action == "landlock-in-thread":
-    threading.Thread(target=restrict_and_wait).start()
-elif action == "landlock-later":
-    wait(until="restrict")
-    name = "restricted"
-    restrict_and_wait()
-elif action == "hold":
-    hold_and_wait()
-elif action == "hold-in-thread":
-    threading.Thread(target=hold_and_wait).start()
-elif action == "seal":
-    semaphores = checked(LIBC.semget(0, 200, 0o600))
-    operate(semaphores, 1, SEM_UNDO)
-    # IPC_SET, with the owner and the mode of a `struct semid_ds`.
-    checked(LIBC.semctl(semaphores, 0, 1, struct.pack("i5I80x", 0, os.getuid(), os.getgid(), 0, 0, 0o400)))
-    wait()
-    checked(LIBC.semctl(semaphores, 0, 0))
-elif action == "semaphore":
-    # The first number is the initial value, and each other one a change with SEM_UNDO.
-    semaphores = checked(LIBC.semget(0, 200, 0o600))
-    operate(semaphores, int(numbers[0]), 0)
-    for number in numbers[1:]:
-        operate(semaphores, int(number), SEM_UNDO)
-    wait()
-    print(LIBC.semctl(semaphores, 199, 12))
-else:
-    writes = action == "write"
-    descriptor = os.open("/dev/shm/shared", os.O_RDWR if writes else os.O_RDONLY)
-    memory = mmap.mmap(descriptor, 4096, prot=mmap.PROT_READ | (mmap.PROT_WRITE if writes else 0))
-    wait()
+if __name__ == "__main__":
+    name, action, *numbers = sys.argv[1:]
+    if action in ("landlock", "no-new-privs"):
+        restrict_and_wait()
+    elif action == "landlock-in-thread":
+        threading.Thread(target=restrict_and_wait).start()
+    elif action == "landlock-later":
+        wait(until="restrict")
+        name = "restricted"
+        restrict_and_wait()
+    elif action == "hold":
+        hold_and_wait()
+    elif action == "hold-in-thread":
+        threading.Thread(target=hold_and_wait).start()
+    elif action == "seal":
+        semaphores = checked(LIBC.semget(0, 200, 0o600))
+        operate(semaphores, 1, SEM_UNDO)
+        # IPC_SET, with the owner and the mode of a `struct semid_ds`.
+        checked(LIBC.semctl(semaphores, 0, 1, struct.pack("i5I80x", 0, os.getuid(), os.getgid(), 0, 0, 0o400)))
+        wait()
+        checked(LIBC.semctl(semaphores, 0, 0))
+    elif action == "semaphore":
+        # The first number is the initial value, and each other one a change with SEM_UNDO.
+        semaphores = checked(LIBC.semget(0, 200, 0o600))
+        operate(semaphores, int(numbers[0]), 0)
+        for number in numbers[1:]:
+            operate(semaphores, int(number), SEM_UNDO)
+        wait()
+        print(LIBC.semctl(semaphores, 199, 12))
+    else:
+        writes = action == "write"
+        descriptor = os.open("/dev/shm/shared", os.O_RDWR if writes else os.O_RDONLY)
+        memory = mmap.mmap(descriptor, 4096, prot=mmap.PROT_READ | (mmap.PROT_WRITE if writes else 0))
+        wait()

@@ -67,32 +67,33 @@ def second_thread() -> None:
 
 
 CPUS = sorted(os.sched_getaffinity(0))
-is_tuned, may_print = threading.Event(), threading.Event()
-thread = threading.Thread(target=second_thread)
-thread.start()
-is_tuned.wait()
-tune_thread(0)
-if os.geteuid() == 0:
-    os.setgroups([7, 8])
-    os.setgid(9)
-    call(PRCTL, 4, 1)
-Path("/proc/self/oom_score_adj").write_text("900")
-Path("/proc/self/coredump_filter").write_text("0x13")
-resource.setrlimit(RLIMIT_LOCKS, (100, resource.getrlimit(RLIMIT_LOCKS)[1]))
-droppable, bound = new_page(MAP_DROPPABLE), new_page(mmap.MAP_PRIVATE)
-call(MBIND, bound, 4096, 1, FIRST_NODE, 64)
-call(PRCTL, 67, 1)
-call(MLOCKALL, MCL_FUTURE)
+if __name__ == "__main__":
+    is_tuned, may_print = threading.Event(), threading.Event()
+    thread = threading.Thread(target=second_thread)
+    thread.start()
+    is_tuned.wait()
+    tune_thread(0)
+    if os.geteuid() == 0:
+        os.setgroups([7, 8])
+        os.setgid(9)
+        call(PRCTL, 4, 1)
+    Path("/proc/self/oom_score_adj").write_text("900")
+    Path("/proc/self/coredump_filter").write_text("0x13")
+    resource.setrlimit(RLIMIT_LOCKS, (100, resource.getrlimit(RLIMIT_LOCKS)[1]))
+    droppable, bound = new_page(MAP_DROPPABLE), new_page(mmap.MAP_PRIVATE)
+    call(MBIND, bound, 4096, 1, FIRST_NODE, 64)
+    call(PRCTL, 67, 1)
+    call(MLOCKALL, MCL_FUTURE)
 
-Path("settings.pid").write_text(f"{os.getpid()}\n")
-while not os.path.exists("stop"):
-    time.sleep(0.01)
+    Path("settings.pid").write_text(f"{os.getpid()}\n")
+    while not os.path.exists("stop"):
+        time.sleep(0.01)
 
-print_thread()
-may_print.set()
-thread.join()
-print([Path("/proc/self", name).read_text() for name in ("oom_score_adj", "coredump_filter")])
-print("ulimit -x", resource.getrlimit(RLIMIT_LOCKS), "droppable", "dp" in flags_of(droppable))
-print("NUMA mode of a range", written(lambda buffer: call(GET_MEMPOLICY, buffer, 0, 0, bound, 2)))
-# MADV_COLD fails for locked memory.
-print("new memory is locked", call(28, new_page(mmap.MAP_PRIVATE), 4096, 20) != 0)
+    print_thread()
+    may_print.set()
+    thread.join()
+    print([Path("/proc/self", name).read_text() for name in ("oom_score_adj", "coredump_filter")])
+    print("ulimit -x", resource.getrlimit(RLIMIT_LOCKS), "droppable", "dp" in flags_of(droppable))
+    print("NUMA mode of a range", written(lambda buffer: call(GET_MEMPOLICY, buffer, 0, 0, bound, 2)))
+    # MADV_COLD fails for locked memory.
+    print("new memory is locked", call(28, new_page(mmap.MAP_PRIVATE), 4096, 20) != 0)
