@@ -1,6 +1,7 @@
 //! Secondary tables for multiplexed system calls such as `ioctl`, keyed by their command argument.
 
 use super::at_home::Scope;
+use super::state::State;
 use super::table::can_be_forwarded;
 use super::vocabulary::{Arg, Command, Route, Special, SyscallSpec};
 use crate::abi::low_u32;
@@ -86,6 +87,12 @@ pub fn ioctl_name(nr: u32, args: &[u64; 6]) -> Option<&'static str> {
     if i64::from(nr) == libc::SYS_ioctl { Some(IOCTL.find_command(args)?.name) } else { None }
 }
 
+/// Returns the name of each command and socket option, and the state that it sets.
+pub(crate) fn states() -> impl Iterator<Item = (&'static str, &'static [State])> {
+    let commands = [&IOCTL, &FCNTL, &PRCTL, &SEMCTL, &MSGCTL].into_iter().flat_map(|commands| commands.table);
+    commands.map(|command| (command.name, command.sets)).chain(sockopt::states())
+}
+
 static IOCTL: CommandTable = CommandTable {
     command_arg_index: 1,
     unknown_command_errno: libc::ENOTTY,
@@ -117,10 +124,12 @@ static MSGCTL: CommandTable = CommandTable {
     guess_operand: guess_ipc_operand,
 };
 
-/// Defines the command table of a multiplexed system call from rows `code name class => reach, argument;`. `reach`
-/// names the resources at home that the command can affect; commands that are never forwarded omit it.
+/// Defines the command table of a multiplexed system call from rows `code name class => reach, argument, sets [kinds];`.
+/// `reach` names the resources at home that the command can affect; commands that are never forwarded omit it.
 macro_rules! commands {
-    ($table:ident: $($code:literal $name:ident $class:expr $(=> $reach:ident)?, $arg:expr;)*) => {
+    ($table:ident: $(
+        $code:literal $name:ident $class:expr $(=> $reach:ident)?, $arg:expr, sets [$($state:ident),*];
+    )*) => {
         pub(super) const $table: &[$crate::vocabulary::Command] = {
             #[allow(unused_imports, reason = "not every command table uses every variant")]
             use $crate::{
@@ -138,6 +147,7 @@ macro_rules! commands {
                     column.first().copied()
                 },
                 operand: $arg,
+                sets: &[$($crate::state::State::$state),*],
             }),*]
         };
         const _: () = $crate::commands::check_command_table($table);

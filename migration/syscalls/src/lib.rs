@@ -8,6 +8,7 @@ pub mod descriptors;
 pub mod futex;
 pub mod home_only;
 pub mod local_memory;
+pub mod state;
 pub mod table;
 pub mod timeouts;
 pub mod transfers;

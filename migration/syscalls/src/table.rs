@@ -30,14 +30,14 @@ pub fn calls() -> impl Iterator<Item = &'static SyscallSpec> {
 }
 
 /// Defines rows of the system call table as `number name class => reach, blocking, repeat, split rule, [arguments],
-/// resumes block, fds use;`. The four columns after `=>` are the fields of [`CallProperties`]. Calls that are not forwarded omit
-/// the part after `=>`, and calls without a restart block omit `resumes`. Without `fds`, a call can affect any
-/// descriptor.
+/// resumes block, fds use, sets [kinds];`. The four columns after `=>` are the fields of [`CallProperties`]. Calls that
+/// are not forwarded omit the part after `=>`, and calls without a restart block omit `resumes`. Without `fds`, a call can
+/// affect any descriptor. `sets` names the kinds of [state](crate::state) that the call creates or changes.
 macro_rules! rows {
     ($(
         $nr:literal $name:ident
         $class:expr $(=> $reach:expr, $wait:expr, $repeat:expr, $pieces:expr, [$($home_arg:expr),*])?
-        $(, [$($arg:expr),*])? $(, resumes $block:expr)? $(, fds $fds:ident)?;
+        $(, [$($arg:expr),*])? $(, resumes $block:expr)? $(, fds $fds:ident)?, sets [$($state:ident),*];
     )*) => {
         pub(super) const ROWS: &[$crate::vocabulary::SyscallSpec] = {
             #[allow(unused_imports, reason = "not every part of the table uses every variant")]
@@ -67,6 +67,7 @@ macro_rules! rows {
                     let block: &[RestartBlock] = &[$($block)?];
                     block.first().copied()
                 },
+                sets: &[$($crate::state::State::$state),*],
             }),*]
         };
     };

@@ -2,6 +2,7 @@
 
 use super::at_home::{CallProperties, Scope};
 use super::descriptors::DescriptorUse;
+use super::state::State;
 use super::timeouts::RestartBlock;
 
 /// Where a system call runs while the program is away.
@@ -197,6 +198,8 @@ pub struct SyscallSpec {
     pub descriptors: DescriptorUse,
     /// How to identify the call's restart block, if the kernel keeps one for the remaining timeout.
     pub restart_block: Option<RestartBlock>,
+    /// The kinds of process state that the call sets. For a multiplexed call, those of the commands that have no row.
+    pub sets: &'static [State],
 }
 
 /// One command of a multiplexed system call such as `ioctl`.
@@ -212,6 +215,8 @@ pub struct Command {
     pub scope: Option<Scope>,
     /// Type of the argument that follows the command number.
     pub operand: Arg,
+    /// The kinds of process state that the command sets.
+    pub sets: &'static [State],
 }
 
 /// Maximum number of system call arguments on x86_64.
