@@ -107,6 +107,46 @@ pub fn established_tcp() -> Vec<TcpSocketInfo> {
     [AddressFamily::INET, AddressFamily::INET6].into_iter().flat_map(query_family).flatten().collect()
 }
 
+/// A TCP socket in any state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TcpEntry {
+    /// Whether it listens.
+    pub listens: bool,
+    /// The local port.
+    pub port: u16,
+    /// The inode number, or 0 if it is closed or has yet to be accepted.
+    pub inode: u32,
+    /// The number of unread bytes of a connection, with an unread FIN.
+    pub unread: u32,
+}
+
+/// Returns the socket that gets the segments from `remote` to `local` on this machine, which may be a listener.
+#[must_use]
+pub fn tcp_receiver(local: SocketAddr, remote: SocketAddr) -> Option<TcpEntry> {
+    let words = |address: SocketAddr| match address.ip().to_canonical() {
+        IpAddr::V4(ip) => [u32::from_le_bytes(ip.octets()), 0, 0, 0],
+        IpAddr::V6(ip) => [0, 1, 2, 3].map(|index| u32_at(&ip.octets(), index)),
+    };
+    let family = if local.ip().to_canonical().is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let ports = u32::from(local.port().to_be()) | u32::from(remote.port().to_be()) << 16;
+    let header = [u32::from(family.as_raw()) | IPPROTO_TCP << 8, u32::MAX, ports];
+    let request =
+        [&header[..], &words(local), &words(remote), &[LOOPBACK_INDEX, u32::MAX, u32::MAX]].concat();
+    query_sock_diag(&request, false, parse_tcp_entry).ok()?.pop()
+}
+
+/// Returns the TCP connections that no process has open any more, such as those in the state `TIME_WAIT`.
+#[must_use]
+pub fn closing_tcp() -> Vec<TcpEntry> {
+    let query_family = |family: AddressFamily| {
+        let mut request = [0; 14];
+        (request[0], request[1]) = (u32::from(family.as_raw()) | IPPROTO_TCP << 8, TCP_CLOSING_STATES);
+        query_sock_diag(&request, true, parse_tcp_entry).unwrap_or_default()
+    };
+    let all = [AddressFamily::INET, AddressFamily::INET6].into_iter().flat_map(query_family);
+    all.filter(|entry| entry.inode == 0).collect()
+}
+
 /// The kernel object that a descriptor refers to, identified by inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FdTarget {
@@ -220,6 +260,17 @@ fn parse_tcp(message: &[u8], family: AddressFamily) -> Option<TcpSocketInfo> {
     Some(TcpSocketInfo { inode: u32_at(message, 21), local_addr, remote_addr, received_bytes })
 }
 
+/// Parses an `nlmsghdr` followed by an `inet_diag_msg`.
+fn parse_tcp_entry(message: &[u8]) -> TcpEntry {
+    let [high, low, ..] = u32_at(message, 5).to_le_bytes();
+    TcpEntry {
+        listens: message.get(17) == Some(&TCP_LISTEN),
+        port: u16::from_be_bytes([high, low]),
+        inode: u32_at(message, 21),
+        unread: u32_at(message, 18),
+    }
+}
+
 /// Splits a buffer into netlink messages or attributes, both of which start with their length.
 fn netlink_items(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
@@ -245,6 +296,9 @@ const INET_DIAG_INFO: u32 = 2;
 const TCPI_BYTES_RECEIVED_OFFSET: usize = 128;
 const TCP_ESTABLISHED: u8 = 1;
 const TCP_LISTEN: u8 = 10;
+/// `FIN_WAIT1`, `FIN_WAIT2`, `TIME_WAIT`, `LAST_ACK` and `CLOSING`.
+const TCP_CLOSING_STATES: u32 = 1 << 4 | 1 << 5 | 1 << 6 | 1 << 9 | 1 << 11;
+const LOOPBACK_INDEX: u32 = 1;
 const UDIAG_SHOW_NAME: u32 = 1;
 const UNIX_DIAG_NAME: u32 = 0;
 const UNIX_DIAG_VFS: u32 = 1;

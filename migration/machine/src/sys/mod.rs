@@ -31,6 +31,7 @@ pub mod signal;
 pub mod sockopt;
 pub mod spawn;
 pub mod stat;
+pub mod terminal;
 pub mod uffd;
 pub mod untrusted;
 pub mod user_write;
