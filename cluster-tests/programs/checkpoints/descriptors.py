@@ -292,6 +292,16 @@ def terminals() -> Check:
     yield os.waitpid(child, 0)[1]
 
 
+def unused_fifo() -> Check:
+    with contextlib.suppress(FileExistsError):
+        os.mkfifo("fifo")
+    reader = os.open("fifo", os.O_RDONLY | os.O_NONBLOCK)
+    yield
+    yield select.select([reader], [], [], 0)[0]
+    os.close(os.open("fifo", os.O_WRONLY))
+    yield select.select([reader], [], [], 0)[0]
+
+
 def served() -> Check:
     listener = tcp_listener(port=4711)
     yield

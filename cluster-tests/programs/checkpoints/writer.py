@@ -1,4 +1,7 @@
-"""Appends rows to a file with SQLite in WAL mode or with h5py, until the file `stop` exists. Then it verifies them."""
+"""Appends rows to a file with SQLite in WAL mode or with h5py, and then verifies them.
+
+It writes as many rows as a third argument says, or until the file `stop` exists.
+"""
 
 import importlib
 import os
@@ -10,7 +13,7 @@ from collections.abc import Iterator
 
 def rows() -> Iterator[int]:
     global count
-    while count == 0 or not os.path.exists("stop"):
+    while count == 0 or (count < int(limit[0]) if limit else not os.path.exists("stop")):
         yield count
         count += 1
         if count == 1:
@@ -20,7 +23,7 @@ def rows() -> Iterator[int]:
             time.sleep(0.01)
 
 
-library, path = sys.argv[1:]
+library, path, *limit = sys.argv[1:]
 count = 0
 if library == "sqlite":
     database = sqlite3.connect(path, isolation_level=None)

@@ -220,16 +220,19 @@ pub(super) fn restore(shell: &Shell<'_>, arguments: &str) -> RunningProgram {
     wait_until_restored(shell, shell.start(&format!("homing restore --stdin {arguments}")))
 }
 
-pub(super) fn wait_until_restored(shell: &Shell<'_>, mut restoring: RunningProgram) -> RunningProgram {
-    let is_waiting = format!(
-        "sh -c 'grep -qx homing-restore /proc/{0}/comm && grep -q poll /proc/{0}/wchan'",
-        restoring.pid()
-    );
+pub(crate) fn wait_until_restored(shell: &Shell<'_>, mut restoring: RunningProgram) -> RunningProgram {
     wait_until(shell.lab, "the restore", || {
         assert!(!restoring.has_exited().unwrap(), "{}", restoring.stderr_so_far());
-        shell.start_as(User::Root, &is_waiting).finish(wait_timeout()).unwrap().code == 0
+        stands_in(shell, restoring.pid())
     });
     restoring
+}
+
+/// Returns whether a `homing restore` has let its program continue.
+pub(super) fn stands_in(shell: &Shell<'_>, pid: u32) -> bool {
+    let is_waiting =
+        format!("sh -c 'grep -qx homing-restore /proc/{pid}/comm && grep -q poll /proc/{pid}/wchan'");
+    shell.start_as(User::Root, &is_waiting).finish(wait_timeout()).unwrap().code == 0
 }
 
 const STATE: &str =

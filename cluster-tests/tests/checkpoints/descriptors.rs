@@ -1,4 +1,4 @@
-//! The state of sockets, deleted files, epoll entries, file locks and notifiers.
+//! The state of sockets, terminals, deleted files, epoll entries, file locks and notifiers.
 
 use cluster_tests::lab::{Lab, RunningProgram, User};
 use cluster_tests::support::by_tier;
@@ -14,7 +14,9 @@ pub(super) fn are_exact_or_refused() {
     // A refusal takes 2 s of waiting.
     std::thread::scope(|scope| {
         scope.spawn(|| refusals(&with_scripts(&lab, "refusals")));
+        scope.spawn(|| a_port_is_lost_to_nobody(&with_scripts(&lab, "port")));
         real_programs(&with_scripts(&lab, "programs"));
+        a_run_includes_its_orphans(&Shell::new(&lab, "orphans"));
     });
     state_is_native(&with_scripts(&lab, "state"));
     locks_of_others(&with_scripts(&lab, "others"));
@@ -49,7 +51,7 @@ pub(super) fn locks_are_released_only_at_need() {
 /// The program is restored with its own PIDs, and from a checkpoint of that in a PID namespace.
 fn state_is_native(shell: &Shell<'_>) {
     // A later child would inherit the ends that `one_shots` closes.
-    let checks = "sockets deleted_files notifiers locks one_shots";
+    let checks = "sockets deleted_files notifiers locks unused_fifo terminals tcp one_shots";
     let native = shell.finish(start(shell, checks));
     shell.run("rm stop sockets.pid");
     let original = start(shell, checks);
@@ -65,9 +67,14 @@ fn state_is_native(shell: &Shell<'_>) {
 fn refusals(shell: &Shell<'_>) {
     shell.write("shared", "data");
     let programs = [
+        (start(shell, "foreign_listener"), "4712: it has a connection to accept"),
         (start(shell, "rebound"), "bound again"),
         (start(shell, "lock_of_a_mapping"), "a lock that none of its descriptors holds"),
         (start(shell, "lease"), "holds a lease"),
+        (start(shell, "foreign_peer"), "to 127.0.0.1:4712: it leaves the tree"),
+        (start(shell, "urgent_mark"), "it has urgent data"),
+        (start(shell, "typed_ahead"), "it has unread input"),
+        (start(shell, "shared_terminal"), "controlling terminal of several processes"),
         (start(shell, "watched_directory"), "watches more than"),
         (
             shell.start("sh -c 'exec 3>>shared; flock 3; exec idle holder 1'"),
@@ -127,6 +134,44 @@ fn real_programs(shell: &Shell<'_>) {
         running
     });
     assert_eq!(programs.map(|running| shell.finish(running)), ["exact"; 3]);
+}
+
+/// A client connects during `--stop`, and another user listens on the port during a restore.
+fn a_port_is_lost_to_nobody(shell: &Shell<'_>) {
+    let send = "bash -c 'printf hello >/dev/tcp/127.0.0.1/4711'";
+    let original = start(shell, "served");
+    shell.run(&format!("homing checkpoint {} saved", original.pid()));
+    let line = format!("homing checkpoint --stop {} late", original.pid());
+    let saving = shell.start(&format!("pause_at paused {} '' -- {line}", libc::SYS_fallocate));
+    while_paused(shell, || _ = shell.run(send));
+    let refused = saving.finish(wait_timeout()).unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("has used 127.0.0.1:4711"), "{refused:?}");
+    assert_eq!((refused.code, shell.finish(original).as_str()), (6, "b'hello'"));
+
+    shell.run("rm stop");
+    let rival = "import os, socket; it = socket.create_server(('', 4711)); os.system('idle rival 1')";
+    let rival = shell.start_as(User::Colleague, &format!("python3 -c \"{rival}\""));
+    shell.pid("rival");
+    assert_fails(shell, "homing restore --stdin saved", 125, "cannot listen on 127.0.0.1:4711");
+    shell.finish(rival);
+    let restored = shell.start("homing restore --stdin saved");
+    wait_until(shell.lab, "the listener", || attempt(shell, send).code == 0);
+    assert_eq!(shell.finish(restored), "b'hello'");
+}
+
+/// The daemon has left the process group, unlike the worker.
+fn a_run_includes_its_orphans(shell: &Shell<'_>) {
+    shell.write("run", "(idle worker 1 &); (setsid idle daemon 1 >/dev/null 2>&1 &); exec idle first 1");
+    let mut running = shell.start("homing run -- sh run");
+    let [worker, daemon, _] = ["worker", "daemon", "first"].map(|name| shell.pid(name));
+    let is_alive = |pid| attempt(shell, &format!("grep -q 'State:.[RS]' /proc/{pid}/status")).code == 0;
+    for file in ["saved", "again"] {
+        stop(shell, running, file);
+        assert_eq!([worker, daemon].map(is_alive), [false, true]);
+        running = restore(shell, file);
+        assert!(is_alive(worker));
+    }
+    shell.finish(running);
 }
 
 fn locks_of_others(shell: &Shell<'_>) {

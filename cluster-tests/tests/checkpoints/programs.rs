@@ -1,12 +1,13 @@
 //! Real programs are stopped at random instants, and must give their native output after a restore.
 
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster_tests::lab::RunningProgram;
 use cluster_tests::support::{Rng, by_tier, migrate_alone};
 
 use super::attempt;
+use super::commands::stands_in;
 use crate::workers::observe::{wait_timeout, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
@@ -19,6 +20,11 @@ pub(super) struct RealProgram {
     command: &'static str,
     /// The nodes to which its workers are migrated before they may start.
     guests: &'static [&'static str],
+    /// A command that runs once, before all runs.
+    prepare: &'static str,
+    /// How often one run is stopped at most.
+    stops: u32,
+    has_locks: bool,
 }
 
 impl RealProgram {
@@ -27,26 +33,39 @@ impl RealProgram {
         let (shell, mut rng) = (Shell::new(&lab, self.name), Rng::new());
         shell.write(self.source.0, self.source.1);
         shell.run("sh -c 'seq 400000 | rev >input'");
+        shell.run(self.prepare);
         let (native, started) = (self.start(&shell, &[]), Instant::now());
         let native = (native.finish(wait_timeout()).unwrap().code, shell.read("out"));
         assert!(native.0 == 0 && !native.1.is_empty(), "{native:?}");
-        let (native_time, rounds, mut refused) = (started.elapsed(), by_tier(2, 3, 20), 0);
-        for _ in 0..rounds {
-            let code = loop {
-                if let Some(code) =
-                    self.run_with_a_stop(&shell, native_time.mul_f64(rng.fraction()), &mut refused)
-                {
-                    break code;
+        // The last stop of a run comes on average after half of its time or later.
+        let delay_max = started.elapsed() * 2 / (self.stops + 1);
+        let (rounds, mut restored, mut refused) = (by_tier(2, 3, 20), 0, 0);
+        while restored < rounds {
+            let mut running = self.start(&shell, self.guests);
+            for _ in 0..self.stops.min(rounds - restored) {
+                thread::sleep(delay_max.mul_f64(rng.fraction()));
+                let saved = attempt(&shell, &format!("homing checkpoint --stop {} saved", running.pid()));
+                let reason = String::from_utf8_lossy(&saved.stderr);
+                match saved.code {
+                    0 => (running, restored) = (self.restore(&shell, running), restored + 1),
+                    3 | 6 if reason.contains("no such process") || reason.contains("it has exited") => break,
+                    6 => {
+                        println!("{reason}");
+                        refused += 1;
+                        assert!(refused * 10 <= rounds);
+                    }
+                    _ => panic!("{reason}"),
                 }
-            };
-            assert_eq!((code, shell.read("out")), native);
+            }
+            let finished = running.finish(wait_timeout()).unwrap();
+            print!("{}", String::from_utf8_lossy(&finished.stderr));
+            assert_eq!((finished.code, shell.read("out")), native, "{}", shell.read("log"));
         }
-        println!("{}: restored {} of {rounds} times", self.name, rounds - refused);
-        assert!(refused * 10 <= rounds);
+        println!("{}: restored {restored} times, refused {refused} times", self.name);
     }
 
     fn start(&self, shell: &Shell<'_>, guests: &[&str]) -> RunningProgram {
-        shell.run("rm -rf go workers out saved objects");
+        shell.run("rm -rf go workers out saved objects rows");
         let running = shell.start(&format!("homing run -- {} >out 2>&1", self.command));
         let workers = || attempt(shell, "ls workers").text();
         wait_until(shell.lab, "the workers", || workers().lines().count() >= guests.len());
@@ -57,39 +76,51 @@ impl RealProgram {
         running
     }
 
-    /// Returns the program's status, unless it has ended before the checkpoint.
-    fn run_with_a_stop(&self, shell: &Shell<'_>, delay: Duration, refused: &mut usize) -> Option<i32> {
-        let running = self.start(shell, self.guests);
-        thread::sleep(delay);
-        let saved = attempt(shell, &format!("homing checkpoint --stop {} saved", running.pid()));
-        let (code, reason) =
-            (running.finish(wait_timeout()).unwrap().code, String::from_utf8_lossy(&saved.stderr));
-        match saved.code {
-            0 => {
-                let restored = attempt(shell, "homing restore --stdin saved");
-                print!("{}", String::from_utf8_lossy(&restored.stderr));
-                Some(restored.code)
-            }
-            3 | 6 if reason.contains("no such process") || reason.contains("it has exited") => None,
-            6 => {
-                println!("{reason}");
-                *refused += 1;
-                Some(code)
-            }
-            _ => panic!("{reason}"),
-        }
+    /// Starts a restore, and waits until the command stands in for its program, or that has ended.
+    fn restore(&self, shell: &Shell<'_>, stopped: RunningProgram) -> RunningProgram {
+        assert_ne!(stopped.finish(wait_timeout()).unwrap().code, 0);
+        let consent = if self.has_locks { "--ignore-missing" } else { "" };
+        let mut restoring = shell.start(&format!("homing restore --stdin {consent} saved"));
+        let pid = restoring.pid();
+        wait_until(shell.lab, "the restore", || {
+            let has_exited = restoring.has_exited().unwrap();
+            // A restore that has failed must not count as one whose program has ended.
+            assert!(
+                !has_exited || !restoring.stderr_so_far().contains("cannot restore"),
+                "{}",
+                restoring.stderr_so_far()
+            );
+            has_exited || stands_in(shell, pid)
+        });
+        restoring
     }
 }
 
 pub(super) const POOL: &str = include_str!("../../programs/checkpoints/pool.py");
 
-pub(super) static PROGRAMS: [RealProgram; 6] = [
+const ONCE: RealProgram = RealProgram {
+    name: "",
+    needs: "",
+    source: ("", ""),
+    command: "",
+    guests: &[],
+    prepare: "true",
+    stops: 1,
+    has_locks: false,
+};
+
+/// A program whose restored copies are stopped again.
+const REPEATEDLY: RealProgram = RealProgram { stops: 10, ..ONCE };
+
+const WRITER: (&str, &str) = ("writer.py", include_str!("../../programs/checkpoints/writer.py"));
+
+pub(super) static PROGRAMS: [RealProgram; 12] = [
     RealProgram {
         name: "a_pipeline",
         needs: "bash",
         source: ("script", include_str!("../../programs/checkpoints/pipeline.sh")),
         command: "bash script",
-        guests: &[],
+        ..ONCE
     },
     RealProgram {
         name: "a_spread_pool",
@@ -97,33 +128,80 @@ pub(super) static PROGRAMS: [RealProgram; 6] = [
         source: ("pool.py", POOL),
         command: "python3 pool.py",
         guests: &["n2", "n3"],
+        ..ONCE
     },
     RealProgram {
         name: "r",
         needs: "Rscript",
         source: ("script.R", include_str!("../../programs/checkpoints/bootstrap.R")),
         command: "Rscript script.R",
-        guests: &[],
+        ..ONCE
     },
     RealProgram {
         name: "a_jvm",
         needs: "javac",
         source: ("Sums.java", include_str!("../../programs/checkpoints/Sums.java")),
         command: "java Sums.java",
-        guests: &[],
+        ..ONCE
     },
     RealProgram {
         name: "xz",
         needs: "xz",
         source: ("script", "xz -T2 --block-size=500K <input >input.xz && cksum input.xz"),
         command: "sh script",
-        guests: &[],
+        ..ONCE
     },
     RealProgram {
         name: "make",
         needs: "make",
         source: ("Makefile", include_str!("../../programs/checkpoints/objects.mk")),
         command: "make -s -j3",
-        guests: &[],
+        ..ONCE
+    },
+    RealProgram {
+        name: "dask",
+        needs: "python:distributed",
+        source: ("cluster.py", include_str!("../../programs/checkpoints/local_cluster.py")),
+        command: "sh -c 'exec python3 cluster.py 2>log'",
+        has_locks: true,
+        ..REPEATEDLY
+    },
+    RealProgram {
+        name: "mpirun",
+        needs: "mpicc",
+        source: ("sums.c", include_str!("../../programs/checkpoints/sums.c")),
+        prepare: "mpicc -o sums sums.c",
+        command: "mpirun --oversubscribe -n 2 ./sums",
+        ..REPEATEDLY
+    },
+    RealProgram {
+        name: "a_psock_cluster",
+        needs: "Rscript",
+        source: ("script.R", include_str!("../../programs/checkpoints/psock.R")),
+        command: "Rscript script.R",
+        ..REPEATEDLY
+    },
+    RealProgram {
+        name: "h5py",
+        needs: "python:h5py",
+        source: WRITER,
+        command: "sh -c 'mkdir rows && exec python3 writer.py h5py rows/file 2000'",
+        has_locks: true,
+        ..REPEATEDLY
+    },
+    RealProgram {
+        name: "sqlite",
+        needs: "python3",
+        source: WRITER,
+        command: "sh -c 'mkdir rows && exec python3 writer.py sqlite rows/file 2000'",
+        has_locks: true,
+        ..REPEATEDLY
+    },
+    RealProgram {
+        name: "tail",
+        needs: "bash",
+        source: ("script", include_str!("../../programs/checkpoints/follow.sh")),
+        command: "bash script",
+        ..REPEATEDLY
     },
 ];

@@ -19,12 +19,14 @@ use serde::{Deserialize, Serialize};
 use crate::listing::Listing;
 
 mod check;
+mod network;
 mod open_files;
 mod origin;
 mod tuning;
 
 pub use check::InvalidDescription;
 pub(crate) use check::TIMER_ID_MAX;
+pub(crate) use network::{TcpConnection, TcpEnd, TcpListener, Terminal};
 pub(crate) use open_files::{
     ACL_ATTRIBUTE, FileSignal, Lock, LockKind, SocketOption, UnlinkedAttributes, WATCH_ID_MAX, Watch,
 };
@@ -51,6 +53,10 @@ pub struct Description {
     pub files: Vec<SavedFile>,
     pub(crate) pipes: Vec<Pipe>,
     pub(crate) socket_pairs: Vec<SocketPair>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) tcp_connections: Vec<TcpConnection>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) terminals: Vec<Terminal>,
     pub(crate) open_files: Vec<OpenFile>,
     pub(crate) temporary: Vec<TemporaryEntry>,
     /// The temporary entries that the tree may need, and that a restore cannot create.
@@ -255,6 +261,15 @@ pub(crate) enum Object {
     Process(HomePid),
     /// An inotify instance without events. The watches are sorted by ID.
     Inotify(Vec<Watch>),
+    TcpListener(TcpListener),
+    Tcp {
+        connection: usize,
+        end: usize,
+    },
+    Terminal {
+        terminal: usize,
+        is_master: bool,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -271,6 +286,9 @@ pub(crate) struct Pipe {
     pub(crate) capacity: usize,
     #[serde(with = "transport::wire::bytes")]
     pub(crate) content: Vec<u8>,
+    /// Whether it is an empty FIFO that has had no writer since its readers have opened it, so that they see no hangup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) awaits_writer: bool,
 }
 
 /// Two connected Unix sockets, whose names are not saved. An end that no descriptor refers to is closed.

@@ -20,10 +20,13 @@ pub mod link;
 mod listing;
 mod mounts;
 mod ownership;
+mod readiness;
 pub mod restore;
 pub mod save;
 pub mod skeleton;
 mod socket_options;
+mod tcp;
+mod terminal;
 mod unlinked;
 
 pub use content::Progress;

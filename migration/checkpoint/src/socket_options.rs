@@ -1,30 +1,63 @@
-//! Reads and sets the options of Unix sockets.
+//! Reads and sets the options of Unix and TCP sockets.
 
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use machine::sys::sockopt;
-use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
+use rustix::net::{self, AddressFamily, RecvFlags, SocketFlags, SocketType};
 
 use crate::description::SocketOption;
+
+/// The level and the number of an option.
+type Key = (i32, i32);
 
 pub(crate) fn new_socket(kind: SocketType) -> io::Result<OwnedFd> {
     Ok(net::socket_with(AddressFamily::UNIX, kind, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?)
 }
 
-/// Returns the options that differ from those of a new socket. Fails if this user could not set them again.
+/// Returns the options of a Unix socket that differ from those of a new one. Fails if this user could not set them again.
 pub(crate) fn read(socket: impl AsFd) -> io::Result<Vec<SocketOption>> {
-    if sockopt::get(socket.as_fd(), libc::SO_GET_FILTER, &mut []) != Ok(0) {
+    let model = new_socket(net::sockopt::socket_type(&socket)?)?;
+    let keys = OPTIONS.iter().map(|(number, _)| (libc::SOL_SOCKET, *number));
+    differences(socket.as_fd(), model.as_fd(), keys, |_| false)
+}
+
+/// Like [`read`] for a TCP socket, and gives the options to `model`, which is connected if `socket` is.
+pub(crate) fn read_tcp(socket: &OwnedFd, model: &OwnedFd) -> io::Result<Vec<SocketOption>> {
+    let is_set = |key| get_at(socket, key).is_some_and(|value| value.iter().any(|byte| *byte != 0));
+    if let Some((_, name)) = UNSAVED_OF_TCP.iter().find(|(key, _)| is_set(*key)) {
+        return Err(io::Error::other(format!("it uses {name}")));
+    }
+    let is_size = |(level, number): Key| {
+        level == libc::SOL_SOCKET && [libc::SO_SNDBUF, libc::SO_RCVBUF].contains(&number)
+    };
+    let listens = net::sockopt::socket_acceptconn(socket)?;
+    // `IP_TOS` changes `SO_PRIORITY`, so it comes first.
+    let keys = PROTOCOL_OPTIONS.iter().map(|(key, _)| *key);
+    let keys = keys.chain(OPTIONS.iter().map(|(number, _)| (libc::SOL_SOCKET, *number))).filter(|key| {
+        // The kernel tunes a size that the program has not set.
+        if is_size(*key) { has_fixed_size(socket, key.1) } else { listens || !OF_LISTENERS.contains(key) }
+    });
+    differences(socket.as_fd(), model.as_fd(), keys, is_size)
+}
+
+fn differences(
+    socket: BorrowedFd<'_>,
+    model: BorrowedFd<'_>,
+    keys: impl Iterator<Item = Key>,
+    is_always_saved: impl Fn(Key) -> bool,
+) -> io::Result<Vec<SocketOption>> {
+    if sockopt::get(socket, libc::SO_GET_FILTER, &mut []) != Ok(0) {
         return Err(io::Error::other("it has a socket filter"));
     }
-    let model = new_socket(net::sockopt::socket_type(&socket)?)?;
     let mut options = Vec::new();
     // Setting one option can change a later one, so each is compared after the earlier ones are set.
-    for (number, _) in OPTIONS {
-        if let Some(value) = get(&socket, number).filter(|value| Some(value) != get(&model, number).as_ref())
-        {
-            let option = SocketOption { number, value };
-            option.set(&model)?;
+    for key @ (level, number) in keys {
+        let differs = |value: &Vec<u8>| is_always_saved(key) || Some(value) != get_at(model, key).as_ref();
+        if let Some(value) = get_at(socket, key).filter(differs) {
+            let option =
+                SocketOption { protocol: (level != libc::SOL_SOCKET).then_some(level), number, value };
+            option.set(model)?;
             options.push(option);
         }
     }
@@ -35,12 +68,37 @@ pub(crate) fn apply(socket: impl AsFd, options: &[SocketOption]) -> io::Result<(
     options.iter().try_for_each(|option| option.set(&socket))
 }
 
-/// Returns the value of an option, unless this kernel or this type of socket lacks it.
+/// Returns the value of a `SOL_SOCKET` option, unless this kernel or this type of socket lacks it.
 pub(crate) fn get(socket: impl AsFd, number: i32) -> Option<Vec<u8>> {
+    get_at(socket, (libc::SOL_SOCKET, number))
+}
+
+fn get_at(socket: impl AsFd, key: Key) -> Option<Vec<u8>> {
     let mut value = vec![0; VALUE_BYTES_MAX];
-    let length = sockopt::get(socket.as_fd(), number, &mut value).ok()?;
+    let length = sockopt::get_at(socket.as_fd(), key, &mut value).ok()?;
     value.truncate(length as usize);
+    if [(libc::SOL_IP, libc::IP_TOS), (libc::SOL_IPV6, libc::IPV6_TCLASS)].contains(&key) {
+        // TCP itself sets these bits.
+        *value.first_mut()? &= !libc::IPTOS_ECN_MASK;
+    }
     Some(value)
+}
+
+/// Returns whether the program has set `SO_SNDBUF` or `SO_RCVBUF`.
+pub(crate) fn has_fixed_size(socket: impl AsFd, number: i32) -> bool {
+    let bit = if number == libc::SO_SNDBUF { 1 } else { 2 };
+    get(socket, SO_BUF_LOCK).is_some_and(|locks| locks.first().is_some_and(|locks| locks & bit != 0))
+}
+
+/// Copies a socket's unread bytes from the first one on, and leaves its `SO_PEEK_OFF` as it was.
+pub(crate) fn peek(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<usize> {
+    let unset = (-1_i32).to_ne_bytes();
+    let offset = get(socket, libc::SO_PEEK_OFF).filter(|offset| *offset != unset);
+    let set_offset = |value: &[u8]| sockopt::set(socket.as_fd(), libc::SO_PEEK_OFF, value);
+    offset.iter().try_for_each(|_| set_offset(&unset))?;
+    let peeked = net::recv(socket, buffer, RecvFlags::PEEK | RecvFlags::DONTWAIT);
+    offset.iter().try_for_each(|offset| set_offset(offset))?;
+    Ok(peeked?.0)
 }
 
 /// Returns the PID in `SO_PEERCRED`, which is 0 if this process cannot see the peer.
@@ -55,8 +113,10 @@ impl SocketOption {
     }
 
     fn set(&self, socket: impl AsFd) -> io::Result<()> {
-        let set = |number, value: &[u8]| sockopt::set(socket.as_fd(), number, value);
+        let key @ (level, _) = (self.protocol.unwrap_or(libc::SOL_SOCKET), self.number);
+        let set = |number, value: &[u8]| sockopt::set_at(socket.as_fd(), (level, number), value);
         let forcing = match self.number {
+            _ if self.protocol.is_some() => None,
             libc::SO_SNDBUF => Some(libc::SO_SNDBUFFORCE),
             libc::SO_RCVBUF => Some(libc::SO_RCVBUFFORCE),
             _ => None,
@@ -70,10 +130,11 @@ impl SocketOption {
             }
             None => set(self.number, &self.value),
         };
-        if get(&socket, self.number).is_some_and(|found| self.is_met_by(&found)) {
+        if get_at(&socket, key).is_some_and(|found| self.is_met_by(&found)) {
             return Ok(());
         }
-        let name = OPTIONS.iter().find(|(number, _)| *number == self.number).map_or("an option", |it| it.1);
+        let general = OPTIONS.iter().map(|(number, name)| ((libc::SOL_SOCKET, *number), *name));
+        let name = general.chain(PROTOCOL_OPTIONS).find(|it| it.0 == key).map_or("an option", |it| it.1);
         let advice = if forcing.is_some() { "; see the sysctls net.core.rmem_max and wmem_max" } else { "" };
         Err(io::Error::other(format!("its user cannot give {name} the same value again{advice}")))
     }
@@ -81,12 +142,13 @@ impl SocketOption {
     fn is_met_by(&self, found: &[u8]) -> bool {
         // Each kernel rounds a timeout up to its own ticks.
         let is_set = |timeout: &[u8]| timeout.iter().any(|byte| *byte != 0);
-        let is_timeout = [libc::SO_RCVTIMEO, libc::SO_SNDTIMEO].contains(&self.number);
+        let is_timeout =
+            self.protocol.is_none() && [libc::SO_RCVTIMEO, libc::SO_SNDTIMEO].contains(&self.number);
         found == self.value || is_timeout && is_set(found) && is_set(&self.value)
     }
 }
 
-/// All options that a program can set and read. The numbers that libc lacks are from asm-generic/socket.h.
+/// All `SOL_SOCKET` options that a program can set and read. The numbers that libc lacks are from asm-generic/socket.h.
 const OPTIONS: [(i32, &str); 40] = [
     (libc::SO_DEBUG, "SO_DEBUG"),
     (libc::SO_REUSEADDR, "SO_REUSEADDR"),
@@ -130,8 +192,82 @@ const OPTIONS: [(i32, &str); 40] = [
     (83, "SO_PASSRIGHTS"),
 ];
 
+/// The further options of a TCP socket. The numbers that libc lacks are from linux/tcp.h.
+const PROTOCOL_OPTIONS: [(Key, &str); 47] = [
+    ((libc::SOL_IP, libc::IP_TOS), "IP_TOS"),
+    ((libc::SOL_IP, libc::IP_TTL), "IP_TTL"),
+    ((libc::SOL_IP, libc::IP_OPTIONS), "IP_OPTIONS"),
+    ((libc::SOL_IP, libc::IP_PKTINFO), "IP_PKTINFO"),
+    ((libc::SOL_IP, libc::IP_MTU_DISCOVER), "IP_MTU_DISCOVER"),
+    ((libc::SOL_IP, libc::IP_RECVERR), "IP_RECVERR"),
+    ((libc::SOL_IP, libc::IP_RECVTTL), "IP_RECVTTL"),
+    ((libc::SOL_IP, libc::IP_RECVTOS), "IP_RECVTOS"),
+    ((libc::SOL_IP, libc::IP_FREEBIND), "IP_FREEBIND"),
+    ((libc::SOL_IP, libc::IP_TRANSPARENT), "IP_TRANSPARENT"),
+    ((libc::SOL_IP, libc::IP_MINTTL), "IP_MINTTL"),
+    ((libc::SOL_IP, libc::IP_BIND_ADDRESS_NO_PORT), "IP_BIND_ADDRESS_NO_PORT"),
+    ((libc::SOL_IP, IP_LOCAL_PORT_RANGE), "IP_LOCAL_PORT_RANGE"),
+    ((libc::SOL_IPV6, libc::IPV6_V6ONLY), "IPV6_V6ONLY"),
+    ((libc::SOL_IPV6, libc::IPV6_TCLASS), "IPV6_TCLASS"),
+    ((libc::SOL_IPV6, libc::IPV6_UNICAST_HOPS), "IPV6_UNICAST_HOPS"),
+    ((libc::SOL_IPV6, libc::IPV6_MTU_DISCOVER), "IPV6_MTU_DISCOVER"),
+    ((libc::SOL_IPV6, libc::IPV6_RECVERR), "IPV6_RECVERR"),
+    ((libc::SOL_IPV6, libc::IPV6_RECVPKTINFO), "IPV6_RECVPKTINFO"),
+    ((libc::SOL_IPV6, libc::IPV6_RECVHOPLIMIT), "IPV6_RECVHOPLIMIT"),
+    ((libc::SOL_IPV6, libc::IPV6_RECVTCLASS), "IPV6_RECVTCLASS"),
+    ((libc::SOL_IPV6, libc::IPV6_FLOWINFO_SEND), "IPV6_FLOWINFO_SEND"),
+    ((libc::SOL_IPV6, libc::IPV6_AUTOFLOWLABEL), "IPV6_AUTOFLOWLABEL"),
+    ((libc::SOL_IPV6, libc::IPV6_ADDR_PREFERENCES), "IPV6_ADDR_PREFERENCES"),
+    ((libc::SOL_IPV6, libc::IPV6_MINHOPCOUNT), "IPV6_MINHOPCOUNT"),
+    ((libc::SOL_TCP, libc::TCP_NODELAY), "TCP_NODELAY"),
+    ((libc::SOL_TCP, libc::TCP_MAXSEG), "TCP_MAXSEG"),
+    ((libc::SOL_TCP, libc::TCP_CORK), "TCP_CORK"),
+    ((libc::SOL_TCP, libc::TCP_KEEPIDLE), "TCP_KEEPIDLE"),
+    ((libc::SOL_TCP, libc::TCP_KEEPINTVL), "TCP_KEEPINTVL"),
+    ((libc::SOL_TCP, libc::TCP_KEEPCNT), "TCP_KEEPCNT"),
+    ((libc::SOL_TCP, libc::TCP_SYNCNT), "TCP_SYNCNT"),
+    ((libc::SOL_TCP, libc::TCP_LINGER2), "TCP_LINGER2"),
+    ((libc::SOL_TCP, libc::TCP_DEFER_ACCEPT), "TCP_DEFER_ACCEPT"),
+    ((libc::SOL_TCP, libc::TCP_WINDOW_CLAMP), "TCP_WINDOW_CLAMP"),
+    ((libc::SOL_TCP, libc::TCP_CONGESTION), "TCP_CONGESTION"),
+    ((libc::SOL_TCP, libc::TCP_THIN_LINEAR_TIMEOUTS), "TCP_THIN_LINEAR_TIMEOUTS"),
+    ((libc::SOL_TCP, libc::TCP_USER_TIMEOUT), "TCP_USER_TIMEOUT"),
+    ((libc::SOL_TCP, libc::TCP_FASTOPEN), "TCP_FASTOPEN"),
+    ((libc::SOL_TCP, libc::TCP_NOTSENT_LOWAT), "TCP_NOTSENT_LOWAT"),
+    ((libc::SOL_TCP, libc::TCP_SAVE_SYN), "TCP_SAVE_SYN"),
+    ((libc::SOL_TCP, libc::TCP_FASTOPEN_NO_COOKIE), "TCP_FASTOPEN_NO_COOKIE"),
+    ((libc::SOL_TCP, libc::TCP_INQ), "TCP_INQ"),
+    ((libc::SOL_TCP, 37), "TCP_TX_DELAY"),
+    ((libc::SOL_TCP, 44), "TCP_RTO_MAX_MS"),
+    ((libc::SOL_TCP, 45), "TCP_RTO_MIN_US"),
+    ((libc::SOL_TCP, 46), "TCP_DELACK_MAX_US"),
+];
+
+/// The options that a connection reports as its own state, or that only matter for its handshake.
+const OF_LISTENERS: [Key; 7] = [
+    (libc::SOL_SOCKET, libc::SO_INCOMING_CPU),
+    (libc::SOL_IPV6, libc::IPV6_V6ONLY),
+    (libc::SOL_TCP, libc::TCP_MAXSEG),
+    (libc::SOL_TCP, libc::TCP_DEFER_ACCEPT),
+    (libc::SOL_TCP, libc::TCP_WINDOW_CLAMP),
+    (libc::SOL_TCP, libc::TCP_FASTOPEN),
+    (libc::SOL_TCP, libc::TCP_FASTOPEN_NO_COOKIE),
+];
+
+/// The options that stand for more state than their values.
+const UNSAVED_OF_TCP: [(Key, &str); 3] = [
+    ((libc::SOL_SOCKET, 60), "SO_ZEROCOPY"),
+    ((libc::SOL_TCP, libc::TCP_REPAIR), "TCP_REPAIR"),
+    ((libc::SOL_TCP, libc::TCP_ULP), "TLS in the kernel, or another TCP_ULP"),
+];
+
+/// The ports among which `connect` chooses, from linux/in.h.
+pub(crate) const IP_LOCAL_PORT_RANGE: i32 = 51;
+
 /// The option that shows which buffer sizes have been set.
 pub(crate) const SO_BUF_LOCK: i32 = 72;
 
 const SO_PASSPIDFD: i32 = 76;
-const VALUE_BYTES_MAX: usize = 16;
+
+/// The size of the longest `IP_OPTIONS`.
+const VALUE_BYTES_MAX: usize = 40;

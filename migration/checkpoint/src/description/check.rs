@@ -59,6 +59,9 @@ impl Description {
             Object::File { file, .. } => file < self.files.len(),
             Object::Pipe(index) => index < self.pipes.len(),
             Object::Socket { pair, end } => pair < self.socket_pairs.len() && end < 2,
+            Object::Tcp { connection, end } => connection < self.tcp_connections.len() && end < 2,
+            Object::TcpListener(ref listener) => listener.address().is_ok(),
+            Object::Terminal { terminal, .. } => terminal < self.terminals.len(),
             Object::ProcessLocks { pid, .. } | Object::Process(pid) => {
                 self.processes.iter().any(|process| process.position.pid == pid)
             }

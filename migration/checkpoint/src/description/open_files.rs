@@ -38,9 +38,12 @@ pub(crate) struct FileSignal {
     pub(crate) number: u64,
 }
 
-/// A `SOL_SOCKET` option that differs from that of a new socket, as getsockopt(2) reports it.
+/// An option that differs from that of a new socket, as getsockopt(2) reports it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SocketOption {
+    /// The level, unless it is `SOL_SOCKET`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) protocol: Option<i32>,
     pub(crate) number: i32,
     #[serde(with = "transport::wire::bytes")]
     pub(crate) value: Vec<u8>,
@@ -85,6 +88,9 @@ impl Object {
             Object::Pipe(_)
                 | Object::Socket { .. }
                 | Object::Listener { .. }
+                | Object::Tcp { .. }
+                | Object::TcpListener(_)
+                | Object::Terminal { .. }
                 | Object::Event { .. }
                 | Object::Timer { .. }
         )

@@ -42,7 +42,9 @@ mod open_files;
 mod process;
 mod settings;
 mod sockets;
+mod tcp;
 mod temporary;
+mod terminals;
 mod tuning;
 
 pub use doubts::GuessedFiles;
@@ -228,6 +230,7 @@ impl<'a> Restorer<'a> {
         let by_id = processes.iter_mut().map(|(process, _, position, _)| (position.pid, process)).collect();
         let mut open_files =
             OpenFiles::open(tree, &files, streams, (program, skeleton.taken_id.is_some()), by_id)?;
+        tuner.lost.extend((!open_files.keeps_terminal_names).then_some("the name of a pseudo-terminal"));
         let mut threads = Vec::new();
         for (mut process, running, position, vdso) in processes {
             open_files.install(&mut process, position.pid, &running.descriptors)?;

@@ -19,10 +19,11 @@ use super::files::{Files, file_error, open_with_flags};
 use super::notifiers::{self, EpollInstances};
 use super::process::EmptyProcess;
 use super::sockets::{self, Processes};
-use super::{RestoreError, locks};
+use super::{RestoreError, locks, tcp, terminals};
 use crate::description::{Description, Descriptor, FileKind, FileSignal, Object, OpenFile, Pipe, SavedPath};
 use crate::listing::continue_in;
 use crate::socket_options;
+use crate::terminal::open_slave;
 
 /// The open files, by their index in the description. They must be closed here before the tree runs.
 #[derive(Debug)]
@@ -33,6 +34,8 @@ pub(super) struct OpenFiles<'a> {
     completed: HashSet<usize>,
     /// The instances and descriptors of the epoll entries that exist already.
     fired: HashSet<(usize, u32)>,
+    /// Whether each pseudo-terminal has got its old number.
+    pub(super) keeps_terminal_names: bool,
 }
 
 impl<'a> OpenFiles<'a> {
@@ -47,6 +50,8 @@ impl<'a> OpenFiles<'a> {
         let pipes = tree.pipes.iter().map(|pipe| create_pipe(pipe, files)).collect::<Result<Vec<_>, _>>()?;
         let pairs = tree.socket_pairs.iter().map(|pair| sockets::create_pair(pair, &mut processes));
         let pairs = pairs.collect::<Result<Vec<_>, _>>()?;
+        let connections = tree.tcp_connections.iter().map(tcp::connect).collect::<Result<Vec<_>, _>>()?;
+        let (ptys, keeps_terminal_names) = terminals::create(&tree.terminals)?;
         let mut epolls = EpollInstances::create(tree)?;
         let open =
             |(index, OpenFile { flags, object, .. }): (usize, &OpenFile)| -> Result<OwnedFd, RestoreError> {
@@ -90,6 +95,14 @@ impl<'a> OpenFiles<'a> {
                         return Ok(opened.into());
                     }
                     Object::Socket { pair, end } => pairs[pair][end].try_clone()?.into(),
+                    Object::Tcp { connection, end } => connections[connection][end].try_clone()?,
+                    Object::TcpListener(ref saved) => {
+                        tcp::listen(saved, |socket| epolls.add_fired(index, socket))?
+                    }
+                    Object::Terminal { terminal, is_master: true } => ptys[terminal].master.try_clone()?,
+                    Object::Terminal { terminal, .. } => {
+                        open_slave(&ptys[terminal].master, flags & libc::O_ACCMODE)?
+                    }
                     Object::Event { count, is_semaphore } => create_event(count, is_semaphore)?,
                     Object::Signals(mask) => signal::signalfd(mask).map_err(io::Error::from)?,
                     Object::Listener { kind, ref address, mode, group, ref options, backlog, server } => {
@@ -125,7 +138,19 @@ impl<'a> OpenFiles<'a> {
         for (saved, pair) in tree.socket_pairs.iter().zip(&pairs) {
             sockets::fill_pair(saved, pair).map_err(file_error("restore", "a Unix socket".as_ref()))?;
         }
-        Ok(OpenFiles { tree, opened, completed: HashSet::new(), fired: epolls.into_added() })
+        for (saved, sockets) in tree.tcp_connections.iter().zip(&connections) {
+            tcp::fill(saved, sockets)?;
+        }
+        for (saved, pty) in tree.terminals.iter().zip(&ptys) {
+            terminals::fill(saved, pty, &mut processes)?;
+        }
+        Ok(OpenFiles {
+            tree,
+            opened,
+            completed: HashSet::new(),
+            fired: epolls.into_added(),
+            keeps_terminal_names,
+        })
     }
 
     /// Gives a process its descriptors. The processes must come in the order of the description.
@@ -206,9 +231,10 @@ fn set_signal(process: &mut EmptyProcess<'_>, fd: u32, signal: FileSignal) -> Re
     Ok(())
 }
 
-/// Returns an empty pipe, open for reading and writing, so that no other `open` of it fails or waits.
+/// Returns an empty pipe, open so that no other `open` of it fails or waits.
 fn create_pipe(saved: &Pipe, files: &Files<'_>) -> Result<File, RestoreError> {
-    let flags = libc::O_RDWR | libc::O_NONBLOCK;
+    // Closing a writer would be a hangup for the readers.
+    let flags = if saved.awaits_writer { libc::O_RDONLY } else { libc::O_RDWR } | libc::O_NONBLOCK;
     let pipe = match &saved.path {
         Some(path) => files
             .pinned(path.as_path())

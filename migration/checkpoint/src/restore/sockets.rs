@@ -155,8 +155,8 @@ pub(super) fn listen(
     }
 }
 
-/// Lets a process make a call whose first argument is a socket of this process.
-fn call_on(
+/// Lets a process make a call whose first argument is a socket or a terminal of this process.
+pub(super) fn call_on(
     process: &mut EmptyProcess<'_>,
     socket: &OwnedFd,
     (what, nr): (&'static str, i64),

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::fs::MetadataExt;
@@ -12,10 +12,10 @@ use std::path::PathBuf;
 
 use machine::pid::{HomePid, LocalPid};
 use machine::sockets::{self, UnixSocketInfo};
-use machine::sys::{self, kcmp, pidfd};
+use machine::sys::{kcmp, pidfd};
 use machine::units::to_usize;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::net::{self, AddressFamily, RecvFlags, SocketType, sockopt};
+use rustix::event::PollFlags;
+use rustix::net::{self, AddressFamily, SocketType, sockopt};
 use rustix::net::{SocketAddrAny, SocketAddrUnix};
 use rustix::pipe::{SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, tee};
 
@@ -23,14 +23,15 @@ use super::SaveError;
 use super::descriptors::Opened;
 use super::files::FileTable;
 use super::outsiders::Outsiders;
+use super::tcp::{TcpSockets, is_tcp};
 use super::tree::{FrozenTree, member_id};
 use crate::description::{
-    Description, EpollEntry, Object, Pipe, SavedPath, SocketEnd, SocketOption, SocketPair,
+    Description, EpollEntry, Object, Pipe, SavedPath, SocketEnd, SocketOption, SocketPair, Terminal,
 };
 use crate::ownership::group_of;
-use crate::socket_options;
+use crate::{readiness, socket_options};
 
-/// The pipes and socket pairs that have been saved so far.
+/// The pipes and sockets that have been saved so far.
 #[derive(Debug)]
 pub(super) struct Channels<'a> {
     opened: &'a [Opened],
@@ -39,6 +40,7 @@ pub(super) struct Channels<'a> {
     objects_by_inode: HashMap<(u64, u64), Object>,
     pub(super) pipes: Vec<Pipe>,
     pub(super) socket_pairs: Vec<SocketPair>,
+    pub(super) tcp: TcpSockets<'a>,
 }
 
 impl<'a> Channels<'a> {
@@ -54,6 +56,7 @@ impl<'a> Channels<'a> {
             objects_by_inode: HashMap::new(),
             pipes: Vec::new(),
             socket_pairs: Vec::new(),
+            tcp: TcpSockets::new(opened, outsiders),
         }
     }
 
@@ -73,7 +76,13 @@ impl<'a> Channels<'a> {
         let reader = ends().find(|end| end.reads());
         let (own, is_named) = (duplicate(reader.unwrap_or(opened))?, opened.link_text.is_absolute());
         let has_both_ends = reader.is_some() && ends().any(Opened::writes);
-        if !has_both_ends && !events(&own).intersects(PollFlags::HUP | PollFlags::ERR) {
+        let has_hung_up = |end: &OwnedFd| events(end).intersects(PollFlags::HUP | PollFlags::ERR);
+        // A FIFO reports no hangup to a reader that has yet to see a writer.
+        let awaits_writer = is_named
+            && opened.metadata.nlink() > 0
+            && ends().all(|end| !end.writes() && duplicate(end).is_ok_and(|end| !has_hung_up(&end)))
+            && is_empty_without_writer(&own)?;
+        if !has_both_ends && !has_hung_up(&own) && !awaits_writer {
             return Err(opened.obstacle("whose other end is outside the tree"));
         }
         if has_both_ends || is_named {
@@ -83,12 +92,12 @@ impl<'a> Channels<'a> {
         let content = if reader.is_some() { copy_of_pipe(&own, capacity)? } else { Vec::new() };
         let path = (is_named && opened.metadata.nlink() > 0).then(|| opened.link_text.clone().into());
         path.iter().for_each(|_| files.add_owner(&opened.link_text, &opened.metadata));
-        self.pipes.push(Pipe { path, capacity, content });
+        self.pipes.push(Pipe { path, capacity, content, awaits_writer });
         let object = Object::Pipe(self.pipes.len() - 1);
         Ok(self.objects_by_inode.entry(opened.inode()).or_insert(object).clone())
     }
 
-    /// Saves a Unix socket that listens, or whose peer is in the tree or closed. A connection loses its names.
+    /// Saves a socket that listens, or whose peer is in the tree or closed. A Unix connection loses its names.
     pub(super) fn save_socket(
         &mut self,
         opened: &Opened,
@@ -98,8 +107,11 @@ impl<'a> Channels<'a> {
             return Ok(saved.clone());
         }
         let own = duplicate(opened)?;
+        if is_tcp(&own) {
+            return self.tcp.save(opened, own);
+        }
         if sockopt::socket_domain(&own).ok() != Some(AddressFamily::UNIX) {
-            return Err(opened.obstacle("which is a network socket"));
+            return Err(opened.obstacle("which is neither a Unix nor a TCP socket"));
         }
         if sockopt::socket_acceptconn(&own)? {
             return self.save_listener(opened, &own, files);
@@ -196,7 +208,7 @@ impl<'a> Channels<'a> {
         let has_messages = !unread.is_empty() || events.contains(PollFlags::IN) && !is_shut_for_reading;
         let is_plain =
             sockopt::socket_type(&own)? == SocketType::STREAM && end.info.value("scm_fds") == Some("0");
-        if has_messages && (!is_plain || peek(&own, &options, &mut unread)? != unread.len()) {
+        if has_messages && (!is_plain || socket_options::peek(&own, &mut unread)? != unread.len()) {
             return Err(end.obstacle("which has unread messages or descriptors"));
         }
         Ok(SocketEnd {
@@ -224,17 +236,7 @@ fn save_options(opened: &Opened, own: &OwnedFd) -> Result<Vec<SocketOption>, Sav
         .map_err(|why| opened.obstacle(format_args!("whose options cannot be saved: {why}")))
 }
 
-/// Copies a socket's unread bytes from the first one on, and leaves its `SO_PEEK_OFF` as it was.
-fn peek(socket: &OwnedFd, options: &[SocketOption], buffer: &mut [u8]) -> Result<usize, SaveError> {
-    let offset = options.iter().find(|option| option.number == libc::SO_PEEK_OFF);
-    let set_offset = |value: &[u8]| sys::sockopt::set(socket.as_fd(), libc::SO_PEEK_OFF, value);
-    offset.iter().try_for_each(|_| set_offset(&(-1_i32).to_ne_bytes()))?;
-    let peeked = net::recv(socket, buffer, RecvFlags::PEEK | RecvFlags::DONTWAIT);
-    offset.iter().try_for_each(|offset| set_offset(&offset.value))?;
-    Ok(peeked?.0)
-}
-
-/// Returns the name of a listening socket, FIFO or watched file at which input has arrived since a frozen tree was described.
+/// Returns the name of a listening socket, FIFO, terminal or watched file at which input has arrived since a frozen tree was described.
 pub(super) fn find_new_input<'a>(
     tree: &FrozenTree,
     description: &'a Description,
@@ -248,6 +250,15 @@ pub(super) fn find_new_input<'a>(
             match open.object {
                 Object::Listener { ref address, .. } if !events(&own()?).is_empty() => {
                     return Ok(Some(address));
+                }
+                Object::TcpListener(ref listener) if !events(&own()?).is_empty() => {
+                    return Ok(Some(&listener.name));
+                }
+                Object::Terminal { terminal, is_master: true } => {
+                    let Terminal { name, output, .. } = &description.terminals[terminal];
+                    if to_usize(rustix::io::ioctl_fionread(own()?)?) > output.len() {
+                        return Ok(Some(name));
+                    }
                 }
                 Object::Pipe(index) if open.flags & libc::O_ACCMODE != libc::O_WRONLY => {
                     let Pipe { path: Some(path), content, .. } = &description.pipes[index] else { continue };
@@ -309,7 +320,11 @@ pub(super) fn save_epoll(opened: &Opened, outsiders: &Outsiders) -> Result<Objec
 
 pub(super) fn check_fired_epoll_entries(tree: &Description) -> Result<(), SaveError> {
     let mut fired = tree.fired_epoll_entries().into_iter();
-    match fired.find(|(_, target, _)| !tree.open_files[*target].object.can_be_made_ready()) {
+    let can_fire = |object: &Object| match *object {
+        Object::Pipe(index) => !tree.pipes[index].awaits_writer,
+        _ => object.can_be_made_ready(),
+    };
+    match fired.find(|(_, target, _)| !can_fire(&tree.open_files[*target].object)) {
         Some((.., EpollEntry { fd, .. })) => Err(SaveError::obstacle(format!(
             "its epoll entry for descriptor {fd} has fired with EPOLLONESHOT, which a restore cannot repeat"
         ))),
@@ -338,9 +353,12 @@ pub(super) fn duplicate(opened: &Opened) -> Result<OwnedFd, SaveError> {
 }
 
 fn events(fd: &OwnedFd) -> PollFlags {
-    let mut polled = [PollFd::new(fd, PollFlags::IN | PollFlags::PRI | PollFlags::RDHUP)];
-    while poll(&mut polled, Some(&Timespec::default())) == Err(rustix::io::Errno::INTR) {}
-    polled[0].revents()
+    readiness::current(fd, PollFlags::IN | PollFlags::PRI | PollFlags::RDHUP)
+}
+
+fn is_empty_without_writer(pipe: &OwnedFd) -> io::Result<bool> {
+    let (_reader, writer) = io::pipe()?;
+    Ok(tee(pipe, &writer, 1, SpliceFlags::NONBLOCK) == Ok(0))
 }
 
 /// Returns the unread bytes of a pipe, which keeps them.

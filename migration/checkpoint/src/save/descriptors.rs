@@ -17,6 +17,7 @@ use rustix::fs::{Access, major, minor};
 use super::channels::{self, Channels};
 use super::files::FileTable;
 use super::outsiders::Outsiders;
+use super::terminals::Terminals;
 use super::tree::inner_id;
 use super::{Order, SaveError, locks, notifiers};
 use crate::description::{Description, Descriptor, FileSignal, Lock, Object, OpenFile, Writes};
@@ -144,8 +145,12 @@ impl<'a> DescriptorTables<'a> {
     ) -> Result<HashMap<LocalPid, Vec<Descriptor>>, SaveError> {
         let (mut channels, mut reasons) =
             (Channels::new(&self.opened, self.pids, self.outsiders), Vec::new());
-        let mut objects: Vec<_> =
-            self.opened.iter().map(|opened| self.save_object(opened, files, &mut channels)).collect();
+        let terminals = Terminals::save(&self.opened, self.pids, self.outsiders);
+        let mut objects: Vec<_> = self
+            .opened
+            .iter()
+            .map(|opened| self.save_object(opened, files, &mut channels, &terminals))
+            .collect();
         let streams = self.standard_streams(&objects);
         for (index, (opened, object)) in self.opened.iter().zip(&mut objects).enumerate() {
             let stream = || {
@@ -182,6 +187,7 @@ impl<'a> DescriptorTables<'a> {
             return Err(SaveError::Obstacles(reasons));
         }
         (description.pipes, description.socket_pairs) = (channels.pipes, channels.socket_pairs);
+        (description.tcp_connections, description.terminals) = (channels.tcp.connections, terminals.saved);
         Ok(self.separate_streams(description))
     }
 
@@ -289,6 +295,7 @@ impl<'a> DescriptorTables<'a> {
         opened: &Opened,
         files: &mut FileTable<'_>,
         channels: &mut Channels<'_>,
+        terminals: &Terminals,
     ) -> Result<Object, SaveError> {
         let (kind, name) = (opened.metadata.file_type(), opened.link_text.to_string_lossy());
         let is_plain_device = kind.is_char_device()
@@ -306,6 +313,7 @@ impl<'a> DescriptorTables<'a> {
             Some("inotify") => notifiers::save_inotify(opened, &self.opened, files, self.outsiders),
             Some(_) => Err(opened.obstacle("which cannot be saved")),
             None if let Some(pid) = locked_process(&opened.link_text) => self.save_process_locks(opened, pid),
+            None if let Some(saved) = terminals.get(opened) => saved,
             None if kind.is_fifo() => channels.save_pipe(opened, files),
             None if kind.is_socket() => channels.save_socket(opened, files),
             None if opened.link_text.is_absolute()
@@ -313,7 +321,9 @@ impl<'a> DescriptorTables<'a> {
             {
                 self.save_file(opened, files)
             }
-            None => Err(opened.obstacle("which is a terminal, a device or another special file")),
+            None => {
+                Err(opened.obstacle("which is a terminal outside the tree, a device or another special file"))
+            }
         }
     }
 

@@ -24,6 +24,7 @@ use nix::sys::signal::{SigSet, Signal};
 use rustix::thread::CapabilitySet;
 
 use super::inspect::{Inspection, inspect};
+use super::tcp::KilledConnections;
 use super::temporary::{Candidates, later, update};
 use super::tree::{self, FrozenTree};
 use super::{Order, Proceed, Report, SaveError, Summary, channels, disks};
@@ -208,11 +209,12 @@ fn carry_out(
     if !order.stops {
         thaw(&mut tree);
     }
+    let connections = KilledConnections::hold(&tree, &inspection.description);
     written
         .and_then(|bytes| Ok(disks::sync_local(&mount_table?, mounts).map(|()| bytes)?))
         .and_then(|bytes| commit(link, file, inspection, bytes, &tree))
         .inspect_err(|_| thaw(&mut tree))?;
-    tree.kill(&waiter)
+    tree.kill(&waiter).map(|()| connections.reset())
 }
 
 /// Syncs the file and the tree's outputs, and has the client give the file its name.

@@ -37,12 +37,15 @@ mod inspect;
 mod locks;
 mod memory;
 mod notifiers;
+mod orphans;
 mod outsiders;
 mod process;
 mod sandbox;
 mod semaphores;
 mod signals;
+mod tcp;
 mod temporary;
+mod terminals;
 
 pub use temporary::is_read_since;
 mod tree;

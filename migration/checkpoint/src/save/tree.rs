@@ -57,6 +57,9 @@ fn list(order: &Order) -> Result<Vec<Member>, SaveError> {
         return Err(SaveError::Refused("it has exited".into()));
     }
     let mut roots = vec![order.program];
+    if order.job.is_none() {
+        roots.extend(super::orphans::of_run(order.program));
+    }
     for child in order.job.iter().flat_map(|job| procfs::children(job.parent)) {
         if inner_id(child, "NSpid") == Some(1) && procfs::command(child).is_ok_and(|name| name == INIT_NAME) {
             roots.extend(procfs::children(child).into_iter().filter(|orphan| !procfs::has_exited(*orphan)));
