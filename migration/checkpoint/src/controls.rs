@@ -1,6 +1,6 @@
 //! The table of the settings that are one number, which only a thread itself can read and set; see prctl(2).
 
-use libc::{SYS_arch_prctl, SYS_mlockall, SYS_prctl};
+use libc::{SYS_arch_prctl, SYS_keyctl, SYS_mlockall, SYS_prctl};
 use serde::{Deserialize, Serialize};
 
 /// Checkpoints store the names of these variants.
@@ -21,6 +21,7 @@ pub(crate) enum Control {
     MemoryMerge,
     AdvisedHugePages,
     FutureLocks,
+    DefaultKeyring,
 }
 
 /// How a control is read. One that the kernel lacks, or does not show to this user, has its default.
@@ -110,6 +111,14 @@ pub(crate) const OF_THREAD: &[Row] = &[
         query: Query::Returned(SYS_prctl, [PR_GET_IO_FLUSHER, 0]),
         is_changed: |is_flusher| is_flusher != 0,
         set: |is_flusher| (SYS_prctl, [PR_SET_IO_FLUSHER, is_flusher, 0]),
+    },
+    Row {
+        control: Control::DefaultKeyring,
+        name: "KEYCTL_SET_REQKEY_KEYRING",
+        // The call returns the present choice, and -1 keeps that.
+        query: Query::Returned(SYS_keyctl, [libc::KEYCTL_SET_REQKEY_KEYRING as u64, u64::MAX]),
+        is_changed: |keyring| keyring != 0,
+        set: |keyring| (SYS_keyctl, [libc::KEYCTL_SET_REQKEY_KEYRING.into(), keyring, 0]),
     },
 ];
 

@@ -1,6 +1,7 @@
 //! The settings that most programs only inherit: scheduling, memory policies, groups, and the options of prctl(2).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use itertools::Itertools;
 use machine::sys::scheduling::Attributes;
@@ -21,6 +22,23 @@ pub(crate) struct ProcessTuning {
     pub(crate) range_policies: Vec<(u64, u64, MemoryPolicy)>,
     /// The sorted starts of the mappings with `MAP_DROPPABLE`, whose content is not saved.
     pub(crate) droppable: Vec<u64>,
+    /// The start, length and name of each mapping that has one from `PR_SET_VMA`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) range_names: Vec<(u64, u64, String)>,
+    /// The protection keys that the process has allocated.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) protection_keys: BTreeSet<u64>,
+    /// The start of each mapping that has one of those keys, and the key.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) range_keys: Vec<(u64, u64)>,
+    /// Whether it has set `PR_SET_PTRACER_ANY`, as MPI libraries do.
+    #[serde(skip_serializing_if = "is_unset")]
+    pub(crate) admits_any_tracer: bool,
+}
+
+impl ProcessTuning {
+    /// The protection keys of x86 that a process can allocate.
+    pub(crate) const ALLOCATABLE_KEYS: Range<u64> = 1..16;
 }
 
 /// The settings in which a thread differs from a new one.
@@ -34,6 +52,9 @@ pub(crate) struct ThreadTuning {
     /// The CPU affinity, if the thread has been bound.
     pub(crate) cpus: Option<Mask>,
     pub(crate) memory_policy: Option<MemoryPolicy>,
+    /// The inheritable and the ambient capabilities, if it has any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) passed_capabilities: Option<(u64, u64)>,
     pub(crate) controls: BTreeMap<Control, u64>,
 }
 

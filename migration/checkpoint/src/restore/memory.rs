@@ -32,6 +32,7 @@ pub(super) fn map(
     }
     batch.run(&mut restorer.remote)?;
     let own_vdso = vdso::place_for_good(restorer, maps, layout, old_vdso)?;
+    tuner.allocate_keys(restorer, &saved.settings.tuning)?;
 
     let mut by_file: BTreeMap<(usize, bool), Vec<(&Vma, &FileMapping)>> = BTreeMap::new();
     let mut with_files = HashSet::new();
@@ -76,6 +77,6 @@ pub(super) fn map(
         batch.push_required("closing a mapped file", libc::SYS_close, [fd]);
         batch.run(&mut process.leader.remote)?;
     }
-    tuner.bind_ranges(&mut process.leader, &saved.settings.tuning)?;
+    tuner.tune_ranges(&mut process.leader, (layout, &saved.settings.tuning))?;
     Ok(own_vdso)
 }

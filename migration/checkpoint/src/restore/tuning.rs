@@ -4,6 +4,7 @@
 //! refuses, or that this machine lacks, is left as it is and reported.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::FileExt;
 use std::{fs, io};
 
 use machine::pid::LocalPid;
@@ -12,6 +13,7 @@ use machine::sys::scheduling::{self, Attributes};
 use machine::user_files::Credentials;
 use migration::arrive::restorer::ProcessRestorer;
 use migration::process::batch::SyscallBatch;
+use migration::travel::image::Layout;
 use rustix::process::{Gid, geteuid, getgid, getpriority_process};
 use rustix::thread::{sched_getaffinity, sched_setaffinity, set_thread_res_gid};
 
@@ -27,12 +29,47 @@ pub(super) struct Tuner {
 }
 
 impl Tuner {
-    /// Restores the NUMA policies of mappings. This precedes their pages, so that those follow the policies.
-    pub(super) fn bind_ranges(
+    /// Allocates the protection keys. This precedes the mappings, because the kernel takes a key for execute-only memory.
+    pub(super) fn allocate_keys(
         &mut self,
         leader: &mut ProcessRestorer<'_>,
         saved: &ProcessTuning,
     ) -> Result<(), RestoreError> {
+        if saved.protection_keys.is_empty() {
+            return Ok(());
+        }
+        // The kernel chooses the key, so the others are allocated too.
+        let mut allocated = BTreeSet::new();
+        for _ in ProcessTuning::ALLOCATABLE_KEYS {
+            allocated.extend(leader.remote.call(libc::SYS_pkey_alloc, [0, 0])?);
+        }
+        for key in allocated.difference(&saved.protection_keys) {
+            leader.remote.call_checked("freeing a protection key", libc::SYS_pkey_free, [*key])?;
+        }
+        self.note(PROTECTION_KEYS, allocated.is_superset(&saved.protection_keys));
+        Ok(())
+    }
+
+    /// Restores the keys, names and NUMA policies of mappings. This precedes their pages, so that those follow the policies.
+    pub(super) fn tune_ranges(
+        &mut self,
+        leader: &mut ProcessRestorer<'_>,
+        (layout, saved): (&Layout, &ProcessTuning),
+    ) -> Result<(), RestoreError> {
+        for (start, key) in &saved.range_keys {
+            let Ok(index) = layout.vmas.binary_search_by_key(start, |vma| vma.start) else { continue };
+            let args = [*start, layout.vmas[index].len(), layout.vmas[index].protection.into(), *key];
+            self.note(PROTECTION_KEYS, leader.remote.call(libc::SYS_pkey_mprotect, args)?.is_ok());
+        }
+        for (start, length, name) in &saved.range_names {
+            leader.write_scratch(
+                0,
+                &[&name.as_bytes()[..name.len().min(RANGE_NAME_BYTES_MAX)], &[0]].concat(),
+            )?;
+            let args =
+                [libc::PR_SET_VMA as u64, 0, *start, *length, leader.reserved_region.scratch_address()];
+            self.note("names of mappings", leader.remote.call(libc::SYS_prctl, args)?.is_ok());
+        }
         for (start, length, policy) in &saved.range_policies {
             leader.write_scratch_words(&policy.nodes.words())?;
             let args =
@@ -54,6 +91,12 @@ impl Tuner {
             let is_set = procfs::read_text(&path).is_ok_and(|present| present.trim() == shown);
             self.note(name, is_set || fs::write(&path, written).is_ok());
         }
+        if saved.admits_any_tracer {
+            // Without Yama this fails, and is not needed.
+            let _ = leader
+                .remote
+                .call(libc::SYS_prctl, [libc::PR_SET_PTRACER as u64, libc::PR_SET_PTRACER_ANY])?;
+        }
         self.set_controls(leader, controls::OF_PROCESS.iter(), &saved.controls)
     }
 
@@ -70,6 +113,10 @@ impl Tuner {
             thread.write_scratch_words(&policy.nodes.words())?;
             let args = [policy.mode.into(), thread.reserved_region.scratch_address(), MAXNODE];
             self.note(NUMA_POLICY, thread.remote.call(libc::SYS_set_mempolicy, args)?.is_ok());
+        }
+        // This precedes the securebits, which can forbid it.
+        if let Some(sets) = saved.passed_capabilities {
+            self.note("inheritable capabilities", pass_capabilities(thread, sets)?);
         }
         let rows =
             controls::OF_THREAD.iter().filter(|row| has_parent || row.control != Control::ParentDeathSignal);
@@ -133,6 +180,26 @@ fn set_roots_groups(thread: &mut ProcessRestorer<'_>, process: &ProcessTuning) -
     Ok(batch.run(&mut thread.remote)?)
 }
 
+/// Sets the inheritable and the ambient capabilities of a thread, and returns whether it may.
+fn pass_capabilities(
+    thread: &mut ProcessRestorer<'_>,
+    (inheritable, ambient): (u64, u64),
+) -> Result<bool, RestoreError> {
+    let (header_at, bytes) = (thread.reserved_region.scratch_address(), inheritable.to_le_bytes());
+    let sets_at = header_at + 8;
+    thread.write_scratch_words(&[CAPABILITY_VERSION_3])?;
+    thread.remote.call_checked("reading the capabilities", libc::SYS_capget, [header_at, sets_at])?;
+    // Each `struct __user_cap_data_struct` holds one half of the effective, permitted and inheritable sets.
+    thread.memory.write_all_at(&bytes[..4], sets_at + 8)?;
+    thread.memory.write_all_at(&bytes[4..], sets_at + 20)?;
+    let mut is_set = thread.remote.call(libc::SYS_capset, [header_at, sets_at])?.is_ok();
+    for capability in (0..64).filter(|capability| ambient >> capability & 1 != 0) {
+        let args = [libc::PR_CAP_AMBIENT as u64, libc::PR_CAP_AMBIENT_RAISE as u64, capability];
+        is_set &= thread.remote.call(libc::SYS_prctl, args)?.is_ok();
+    }
+    Ok(is_set)
+}
+
 /// Runs `work`, which sets limits of a process. Without `CAP_SYS_RESOURCE`, as in a container, even root needs the process's group as
 /// its real one for that.
 pub(super) fn with_group_of(pid: LocalPid, work: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
@@ -148,6 +215,10 @@ pub(super) fn with_group_of(pid: LocalPid, work: impl FnOnce() -> io::Result<()>
 }
 
 const NUMA_POLICY: &str = "NUMA policy";
+const PROTECTION_KEYS: &str = "protection keys";
+
+const RANGE_NAME_BYTES_MAX: usize = 79;
+const CAPABILITY_VERSION_3: u64 = 0x2008_0522;
 
 /// The kernel reads one bit less of a node mask than its argument says.
 const MAXNODE: u64 = Mask::BITS as u64 + 1;

@@ -316,6 +316,7 @@ impl<'a> DescriptorTables<'a> {
             None if let Some(saved) = terminals.get(opened) => saved,
             None if kind.is_fifo() => channels.save_pipe(opened, files),
             None if kind.is_socket() => channels.save_socket(opened, files),
+            None if is_message_queue(opened) => Err(opened.obstacle("which is a POSIX message queue")),
             None if opened.link_text.is_absolute()
                 && (kind.is_file() || kind.is_dir() || is_plain_device) =>
             {
@@ -366,6 +367,14 @@ impl<'a> DescriptorTables<'a> {
         let listing = is_listed.then(|| Listing::of(&opened.link(), &opened.metadata, offset).ok()).flatten();
         Ok(Object::File { file: files.add(&opened.link(), access, writes)?, offset, listing })
     }
+}
+
+/// A queue looks like a regular file of a fixed size, whose content is only a line of statistics.
+fn is_message_queue(opened: &Opened) -> bool {
+    const QUEUE_FILE_BYTES: u64 = 80;
+    const MQUEUE_MAGIC: i64 = 0x1980_0202;
+    opened.metadata.len() == QUEUE_FILE_BYTES
+        && rustix::fs::statfs(opened.link()).is_ok_and(|system| system.f_type == MQUEUE_MAGIC)
 }
 
 /// Returns the PID in the path of an [`Object::ProcessLocks`].

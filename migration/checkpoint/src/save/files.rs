@@ -178,6 +178,9 @@ impl<'a> FileTable<'a> {
                 (path.clone().unwrap_or_else(|| without_deleted_suffix(link_text)), None);
             let kind = if path.is_none() {
                 let file = open()?;
+                // A program that runs on must find its access time unchanged. Only the file's owner may ask for that.
+                let flags = rustix::fs::OFlags::NONBLOCK | rustix::fs::OFlags::NOATIME;
+                let _ = rustix::fs::fcntl_setfl(&file, flags);
                 entry.check_unlinked(&file, outsiders)?;
                 let found = attributes.insert(Box::new(UnlinkedAttributes::of(&file, &shown, metadata)?));
                 if found.may_be_linked && !can_create_near(self.root, &shown) {

@@ -1,4 +1,4 @@
-//! Detects Landlock, which `/proc` does not show and a restore would drop.
+//! Detects the restrictions and rights of threads that a restore would drop, such as Landlock, which `/proc` does not show.
 //!
 //! A thread in a Landlock domain may not inspect a process outside it, whatever its rules are. So each thread
 //! tries to inspect a process that is open to all others of its user. A restored PID namespace
@@ -9,8 +9,9 @@ use std::os::fd::{AsFd, AsRawFd};
 
 use machine::pid::LocalPid;
 use machine::procfs;
+use machine::remote_addr::RemoteAddr;
 use machine::sys::namespaces::{fork_child, wait_child};
-use machine::sys::{Errno, signal, spawn};
+use machine::sys::{Errno, procvm, signal, spawn};
 use machine::user_files::Credentials;
 use migration::leave::freeze::FrozenProcess;
 use migration::process::call_site::RecoveryArea;
@@ -22,8 +23,79 @@ use super::SaveError;
 use crate::description::ThreadSettings;
 use crate::link::Link;
 
-/// Returns the obstacle if a thread of the process is in a sandbox. `threads` are the settings of its threads.
+mod keys;
+
+/// Returns the first obstacle of a process. `threads` are the settings of its threads.
 pub(super) fn find_obstacle(
+    frozen: &mut FrozenProcess,
+    threads: &[ThreadSettings],
+    area: &RecoveryArea,
+    waiter: &Waiter,
+) -> Result<Option<&'static str>, SaveError> {
+    let tids = || frozen.threads.iter().map(|thread| thread.task.tid());
+    if tids().any(|tid| has_other_namespace(frozen.pid, tid)) {
+        return Ok(Some(NAMESPACE_REASON));
+    }
+    let own_label = read_label("self", "current");
+    if tids().any(|tid| has_own_label(tid, &own_label)) {
+        return Ok(Some(LABEL_REASON));
+    }
+    if let Some(reason) = find_domain(frozen, threads, area, waiter)? {
+        return Ok(Some(reason));
+    }
+    // The call returns 0 without a table, and otherwise EFAULT as an `unsigned int`.
+    let table =
+        frozen.inject_in_leader(area, waiter, |remote| remote.call(libc::SYS_modify_ldt, [0, 0, 8]))?;
+    if table.is_ok_and(|result| result != 0) {
+        return Ok(Some("it has a local descriptor table (modify_ldt)"));
+    }
+    Ok(keys::has_own_keys(frozen, area, waiter)?.then_some(KEYS_REASON))
+}
+
+/// Returns whether Yama lets an unrelated process of the user inspect this one. Only its scope 1 makes that visible.
+pub(super) fn admits_any_tracer(pid: LocalPid) -> io::Result<bool> {
+    if procfs::read_small_file("/proc/sys/kernel/yama/ptrace_scope").is_none_or(|scope| scope.trim() != "1") {
+        return Ok(false);
+    }
+    // The kernel checks the permission before it finds that the address is invalid.
+    let is_admitted = || {
+        drop_privileges().is_ok()
+            && procvm::read(pid, RemoteAddr::new(0), &mut [0]) == Err(Errno(libc::EFAULT))
+    };
+    let child = fork_child(|| i32::from(!is_admitted())).map_err(io::Error::other)?;
+    Ok(wait_child(child).map_err(io::Error::other)?.success())
+}
+
+/// Checks the namespaces that a single thread can have, and the cgroup namespace. The process's others are compared elsewhere.
+fn has_other_namespace(pid: LocalPid, tid: LocalPid) -> bool {
+    let differs = |kind| procfs::namespace(tid, kind) != procfs::namespace(pid, kind);
+    procfs::namespace(tid, "cgroup") != procfs::namespace("self", "cgroup")
+        || tid != pid
+            && ["net", "ipc", "uts", "pid_for_children", "time_for_children"].into_iter().any(differs)
+}
+
+/// Returns whether a security module confines a thread other than by the label `usual`, which a restored one would have.
+fn has_own_label(tid: LocalPid, usual: &str) -> bool {
+    is_confined_otherwise(&read_label(tid, "current"), usual)
+        || ["exec", "fscreate", "keycreate", "sockcreate"]
+            .iter()
+            .any(|kind| !read_label(tid, kind).is_empty())
+}
+
+/// Under SELinux and AppArmor, logins and services that are not confined still differ in their labels.
+fn is_confined_otherwise(label: &str, usual: &str) -> bool {
+    // An SELinux user can be called `unconfined_u` in a confined domain, so only the type counts.
+    let domain = label.split(':').nth(2).unwrap_or(label);
+    label != usual && !domain.contains("unconfined")
+}
+
+/// Returns an empty string if no security module has such labels.
+fn read_label(task: impl std::fmt::Display, kind: &str) -> String {
+    procfs::read_text(format!("/proc/{task}/attr/{kind}")).unwrap_or_default()
+}
+
+/// Returns the obstacle if a thread of the process is in a Landlock domain.
+fn find_domain(
     frozen: &mut FrozenProcess,
     threads: &[ThreadSettings],
     area: &RecoveryArea,
@@ -67,9 +139,7 @@ impl Witness {
         let (link, helper) = Link::pair()?;
         let serve = || -> io::Result<()> {
             spawn::close_fds_except(&[helper.as_fd().as_raw_fd()])?;
-            let (uid, none) = (geteuid(), CapabilitySet::empty());
-            set_thread_res_uid(uid, uid, uid)?;
-            set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })?;
+            drop_privileges()?;
             set_dumpable_behavior(DumpableBehavior::Dumpable)?;
             helper.send(&(), None)?;
             helper.receive()
@@ -90,7 +160,20 @@ impl Drop for Witness {
     }
 }
 
+fn drop_privileges() -> rustix::io::Result<()> {
+    let (uid, none) = (geteuid(), CapabilitySet::empty());
+    set_thread_res_uid(uid, uid, uid)?;
+    set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })
+}
+
 const INIT_PID: u32 = 1;
+
+const NAMESPACE_REASON: &str = "it has another cgroup namespace, or a thread with a namespace of its own";
+
+const LABEL_REASON: &str =
+    "it has an AppArmor profile or an SELinux context that a restored program would not have";
+
+const KEYS_REASON: &str = "it has keys outside its user's keyring, which a restored program would lack; if it needs none, start it with `keyctl session -`";
 
 const RESTRICTED_REASON: &str =
     "it is in a sandbox, such as Landlock's, that a restored program would not have";
@@ -99,3 +182,17 @@ const OTHER_GROUP_REASON: &str =
     "it has another primary group than this command, so a sandbox cannot be ruled out; use sg(1)";
 
 const MAY_BE_RESTRICTED_REASON: &str = "it has no_new_privs in a PID namespace, so it may be in a Landlock sandbox that a restored program would not have";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_label_that_confines_is_an_obstacle() {
+        let service = "system_u:system_r:unconfined_service_t:s0";
+        assert!(!is_confined_otherwise("unconfined_u:unconfined_r:unconfined_t:s0", service));
+        assert!(is_confined_otherwise("unconfined_u:unconfined_r:sandbox_t:s0", service));
+        assert!(is_confined_otherwise("/usr/bin/man (enforce)\n", "unconfined\n"));
+        assert!(!is_confined_otherwise("docker-default (enforce)\n", "docker-default (enforce)\n"));
+    }
+}

@@ -1,6 +1,6 @@
 //! Reads the [tuning](crate::description::ProcessTuning) of a frozen process and its threads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 
@@ -17,9 +17,9 @@ use migration::process::tracee::Waiter;
 use migration::travel::image::Layout;
 use rustix::thread::sched_getaffinity;
 
-use super::{SaveError, credentials};
+use super::{SaveError, credentials, sandbox};
 use crate::controls::{self, Control, Query, Row};
-use crate::description::{Mask, MemoryPolicy, ProcessSettings, ThreadTuning};
+use crate::description::{Mask, MemoryPolicy, ProcessSettings, ProcessTuning, ThreadTuning};
 
 /// Adds the tuning to the other settings. The process is left unchanged.
 pub(super) fn read(
@@ -34,6 +34,8 @@ pub(super) fn read(
     // A kernel without core dumps lacks this file.
     process.coredump_filter = read_hexadecimal(format!("/proc/{pid}/coredump_filter")).ok();
     process.groups = Some(credentials::groups(pid)?);
+    process.range_names = range_names(pid)?;
+    process.admits_any_tracer = sandbox::admits_any_tracer(pid)?;
     for (thread, saved) in frozen.threads.iter().zip(&mut settings.threads) {
         saved.tuning = read_from_outside(thread.task.tid(), settings.personality)?;
     }
@@ -47,6 +49,8 @@ pub(super) fn read(
             if index == 0 {
                 process.controls = reader.controls(remote, controls::OF_PROCESS)?;
                 process.range_policies = reader.range_policies(remote, pid, layout)?;
+                process.protection_keys = protection_keys(remote)?;
+                process.range_keys = range_keys(pid, &process.protection_keys)?;
             }
             Ok(())
         };
@@ -62,7 +66,13 @@ fn read_from_outside(tid: LocalPid, first_personality: u32) -> Result<ThreadTuni
     // The call fails on a machine with more CPUs than a mask holds.
     let affinity = |tid| sched_getaffinity(tid).ok().map(|cpus| Mask::of_cpus(&cpus));
     let is_bound = |cpus: &Mask| affinity(None).is_some_and(|all| !cpus.includes(&all));
+    let status = procfs::read_text(format!("/proc/{tid}/status"))?;
+    let capabilities = |set| {
+        procfs::parse_status(&status, set).and_then(|bits| u64::from_str_radix(bits, 16).ok()).unwrap_or(0)
+    };
     Ok(ThreadTuning {
+        passed_capabilities: Some((capabilities("CapInh"), capabilities("CapAmb")))
+            .filter(|sets| *sets != (0, 0)),
         personality: (personality != first_personality).then_some(personality),
         scheduling: changed_scheduling(
             scheduling::attributes(tid)?,
@@ -87,6 +97,40 @@ fn changed_scheduling(found: Attributes, usual: Attributes) -> Option<Attributes
         saved.flags |= SCHED_FLAG_UTIL_CLAMP;
     }
     Some(saved)
+}
+
+fn range_names(pid: LocalPid) -> io::Result<Vec<(u64, u64, String)>> {
+    let named = procfs::maps(pid)?.into_iter().filter_map(|map| {
+        let name = ["[anon:", "[anon_shmem:"].into_iter().find_map(|prefix| map.name.strip_prefix(prefix))?;
+        Some((map.start, map.end - map.start, name.strip_suffix(']')?.to_owned()))
+    });
+    Ok(named.collect())
+}
+
+fn protection_keys(remote: &mut Injector<'_>) -> Result<BTreeSet<u64>, SaveError> {
+    let mut allocated = BTreeSet::new();
+    for key in ProcessTuning::ALLOCATABLE_KEYS {
+        // The kernel checks the key before it finds that nothing is mapped there.
+        let result = remote.call(libc::SYS_pkey_mprotect, [KERNEL_ADDRESS, 1, 0, key])?;
+        allocated.extend((result == Err(Errno(libc::ENOMEM))).then_some(key));
+    }
+    Ok(allocated)
+}
+
+fn range_keys(pid: LocalPid, allocated: &BTreeSet<u64>) -> io::Result<Vec<(u64, u64)>> {
+    let (mut ranges, mut start) = (Vec::new(), 0);
+    if allocated.is_empty() {
+        return Ok(ranges);
+    }
+    for line in procfs::read_text(format!("/proc/{pid}/smaps"))?.lines() {
+        if let Some(key) = line.strip_prefix("ProtectionKey:") {
+            let key = key.trim().parse().map_err(io::Error::other)?;
+            ranges.extend(allocated.contains(&key).then_some((start, key)));
+        } else if let Some(map) = procfs::parse_map_line(line) {
+            start = map.start;
+        }
+    }
+    Ok(ranges)
 }
 
 fn read_hexadecimal(path: String) -> io::Result<u32> {
@@ -169,3 +213,4 @@ impl Reader {
 
 const SCHED_FLAG_UTIL_CLAMP: u64 = 0x60;
 const MPOL_F_ADDR: u64 = 2;
+const KERNEL_ADDRESS: u64 = 0xffff_8000_0000_0000;
