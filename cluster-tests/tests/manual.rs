@@ -12,6 +12,7 @@ use ipc_home::syscall::table::calls;
 use ipc_home::syscall::vocabulary::{Route, SyscallSpec};
 use jobs::quota::{USER_QUOTA_BYTES_MAX, USER_QUOTA_BYTES_MIN};
 use machine::config::{AGENT_PORT, WARDEN_UDP_PORTS};
+use syscalls::state::{Fate, Interruption, State};
 
 const README: &str = include_str!("../../README.md");
 const SYSCALLS_PAGE: &str = include_str!("../../docs/reference/what-moves.md");
@@ -19,6 +20,11 @@ const LIMITS_PAGE: &str = include_str!("../../docs/reference/limits.md");
 
 /// The most words that `README.md` and the pages directly in `docs/` may have together: about an hour of reading.
 const TASK_WORDS_MAX: usize = 15_000;
+
+const STATE_HEADER: &str = "| state | migration | suspension | checkpoint | recovery | set by |\n";
+
+/// The most calls that the manual lists for a kind of state.
+const SETTERS_MAX: usize = 6;
 
 const RELEASE_COMMITS: [&str; 3] = ["8a4a5a0", "162d9ef", "9cd4b85"];
 
@@ -68,6 +74,41 @@ fn the_system_call_table_is_up_to_date() {
     assert!(
         SYSCALLS_PAGE.contains(&table),
         "replace the table of system calls in docs/reference/what-moves.md with:\n{table}"
+    );
+}
+
+/// Returns the Markdown table of the kinds of process state.
+fn state_table() -> String {
+    let row = |kind: &State| {
+        let fates = Interruption::ALL.map(|interruption| match kind.fate(interruption) {
+            Fate::Carried => "carried",
+            Fate::AtHome => "at home",
+            Fate::Refused => "refused",
+            Fate::Lost => "**lost**",
+        });
+        let mut setters: Vec<String> = kind.setters().map(|name| format!("`{name}`")).collect();
+        if setters.len() > SETTERS_MAX {
+            let rest = setters.split_off(SETTERS_MAX - 1);
+            setters.push(format!("{} more", rest.len()));
+        }
+        format!("| {} | {} | {} |\n", kind.description(), fates.join(" | "), setters.join(", "))
+    };
+    format!("{STATE_HEADER}|---|---|---|---|---|---|\n{}", State::ALL.iter().map(row).collect::<String>())
+}
+
+/// The table is the end of its page.
+#[test]
+fn the_state_reference_is_up_to_date() {
+    let path = workspace_root().join("docs/reference/process-state.md");
+    let committed = fs::read_to_string(&path).unwrap();
+    let generated = committed.split_once(STATE_HEADER).unwrap().0.to_owned() + &state_table();
+    if std::env::var_os("HOMING_WRITE_DOCS").is_some() {
+        return fs::write(&path, generated).unwrap();
+    }
+    assert!(
+        committed == generated,
+        "docs/reference/process-state.md is outdated; rewrite it with: \
+         HOMING_WRITE_DOCS=1 cargo nextest run --workspace -E 'test(reference_is_up_to_date)'"
     );
 }
 

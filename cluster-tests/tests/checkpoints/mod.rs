@@ -6,6 +6,7 @@ mod edited;
 mod hidden_state;
 mod in_job;
 mod jobs;
+mod kinds;
 mod listings;
 mod locks;
 mod mounts;
@@ -25,6 +26,7 @@ use crate::workers::programs::install_compiled;
 use crate::workers::shell::{NO_BALANCING, Shell, cluster, succeeded};
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
+    let tests = kinds::add_tests(tests);
     let tests = programs::PROGRAMS.iter().fold(tests, |tests, program| {
         let name = format!("{}_is_restored_from_random_instants", program.name);
         tests.on_if_installed(&[program.needs], Backend::Namespaces, &name, |_| program.stop_and_restore())
