@@ -1,11 +1,11 @@
-//! A restored program has its input and its settings as in a native run, or is not restored.
+//! A restored program has its input, its settings and its interrupted calls as in a native run, or is not restored.
 
 use cluster_tests::lab::{RunningProgram, User};
 
-use super::commands::stop;
+use super::commands::{restore, stop};
 use super::{assert_fails, attempt, run_as};
-use crate::workers::observe::{note, wait_timeout, wait_until};
-use crate::workers::shell::{ONE_CORE, Shell, cluster};
+use crate::workers::observe::{note, proc_file, wait_timeout, wait_until};
+use crate::workers::shell::{ONE_CORE, Shell, cluster, succeeded};
 
 pub(super) fn are_kept() {
     let lab = cluster(2, ONE_CORE);
@@ -13,6 +13,7 @@ pub(super) fn are_kept() {
     tuning_is_kept(&Shell::new(&lab, "root"), User::Root);
     a_restore_grants_no_group_or_priority(&Shell::new(&lab, "privileges"));
     a_pipe_from_outside_needs_its_rest(&Shell::new(&lab, "input"));
+    a_signal_ends_a_partial_write(&Shell::new(&lab, "write"));
     a_listing_continues_in_a_recreated_directory(&Shell::new(&lab, "listing"));
     a_wide_job_that_cannot_migrate_continues(&Shell::new(&lab, "wide"));
 }
@@ -79,6 +80,30 @@ fn a_pipe_from_outside_needs_its_rest(shell: &Shell<'_>) {
     let native = shell.finish(pipeline);
     assert_fails(shell, "homing restore saved", 125, "add --stdin");
     assert_eq!(shell.run("sh -c 'seq 2 30000 | homing restore --stdin saved'"), native);
+}
+
+fn a_signal_ends_a_partial_write(shell: &Shell<'_>) {
+    let script = "import os, signal\nsignal.signal(signal.SIGUSR1, lambda *_: None)\n\
+        signal.siginterrupt(signal.SIGUSR1, False)\nprint(os.getpid(), file=open('writer.pid', 'w'))\n\
+        print(os.write(os.pipe()[1], bytes(1 << 22)))";
+    shell.write("writer.py", script);
+    let wait_until_blocked = || {
+        let pid = shell.pid("writer");
+        wait_until(shell.lab, "the write", || {
+            ["pipe_write", "poll"].iter().any(|place| proc_file(shell.lab, pid, "wchan").contains(place))
+        });
+        pid
+    };
+    let interrupt = |running: RunningProgram| {
+        shell.run(&format!("kill -USR1 {}", wait_until_blocked()));
+        succeeded(&running.finish(wait_timeout()).unwrap())
+    };
+    let native = interrupt(shell.start("python3 writer.py"));
+    shell.run("rm writer.pid");
+    let original = shell.start("python3 writer.py");
+    wait_until_blocked();
+    stop(shell, original, "saved");
+    assert_eq!(interrupt(restore(shell, "saved")), native);
 }
 
 fn a_listing_continues_in_a_recreated_directory(shell: &Shell<'_>) {

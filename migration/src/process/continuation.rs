@@ -14,12 +14,13 @@ use machine::procfs;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::procvm;
 use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, Registers};
+use rustix::event::PollFlags;
 use syscalls::transfers::{MAX_RW_COUNT, Payload, Transfer};
 
 use crate::addresses::CONTINUATION_ADDRESS;
 use crate::process::memory::{open_memory, read_words};
 use crate::process::remote::{Injector, READ_EXECUTE, mmap_args};
-use crate::process::short_count::{Buffers, IOVEC_BYTES};
+use crate::process::short_count::{Buffers, IOVEC_BYTES, awaited_event};
 use crate::travel::image::TransferProgress;
 use crate::travel::pages::PAGE;
 
@@ -53,7 +54,7 @@ impl ContinuationCode {
 
     /// Returns the registers with which a thread finishes the transfer in which it has stopped.
     pub(crate) fn enter(&self, mut program: Registers, progress: TransferProgress) -> io::Result<Registers> {
-        let (in_call, mut done) = (self.address + SYSCALL_BYTES, progress.bytes);
+        let (in_call, mut done) = (self.address + CALL_OFFSET + SYSCALL_BYTES, progress.bytes);
         if program.rip == in_call {
             // Replace the frame of an earlier migration, or the stack would grow with each.
             let [earlier, .., rsi, rdx, r10, r8, rip, eflags, rsp] =
@@ -61,23 +62,38 @@ impl ContinuationCode {
             program = Registers { rsi, rdx, r10, r8, rip, eflags, rsp, ..program };
             done = done.saturating_add(earlier);
         }
-        let frame = Transfer::of_call(program.orig_rax, &program.arguments()).and_then(|transfer| {
-            Frame::new(
-                &program,
-                transfer,
-                &Buffers::read(self.pid, transfer.payload, &program.arguments())?,
-                done,
-            )
-        });
-        let frame = frame.ok_or_else(|| io::Error::other("the arguments of the call have changed"))?;
-        let bytes: Vec<u8> = frame.words.iter().flat_map(|word| word.to_le_bytes()).collect();
-        // Only the first can wait for write tracking, and only the second can grow a stack.
-        if procvm::write(self.pid, RemoteAddr::new(frame.address), &bytes).is_err() {
-            self.memory.write_all_at(&bytes, frame.address)?;
-        }
+        let changed = || io::Error::other("the arguments of the call have changed");
+        let transfer = Transfer::of_call(program.orig_rax, &program.arguments()).ok_or_else(changed)?;
+        let buffers = Buffers::read(self.pid, transfer.payload, &program.arguments()).ok_or_else(changed)?;
+        let frame = Frame::new(&program, transfer, &buffers, done).ok_or_else(changed)?;
+        self.write_stack(frame.address, &frame.words)?;
         // A signal handler ends a transfer that can block, whatever its flags.
         let rax = if progress.is_regular_file { ERESTARTNOINTR } else { ERESTARTNOHAND }.cast_unsigned();
-        Ok(Registers { rax, rip: in_call, rsp: frame.address, ..program }.with_arguments(frame.first_call))
+        let call =
+            Registers { rax, rip: in_call, rsp: frame.address, ..program }.with_arguments(frame.first_call);
+        match awaited_event(self.pid, transfer) {
+            Some(event) => self.wait_before(call, event),
+            None => Ok(call),
+        }
+    }
+
+    /// Returns the registers with which a thread waits for `event` in `ppoll`, and then makes `call`. After a handler with
+    /// `SA_RESTART` the kernel would restart the call, which has moved no bytes itself. It never restarts `ppoll`.
+    fn wait_before(&self, call: Registers, event: PollFlags) -> io::Result<Registers> {
+        let Registers { orig_rax, rdi, rsi, rdx, r10, r8, r9, .. } = call;
+        let pollfd = rdi & u64::from(u32::MAX) | u64::from(event.bits()) << 32;
+        let words = [orig_rax, rdi, rsi, rdx, r10, r8, pollfd];
+        let rsp = call.rsp.saturating_sub(size_of_val(&words) as u64);
+        self.write_stack(rsp, &words)?;
+        let (orig_rax, rip) = (libc::SYS_ppoll.cast_unsigned(), self.address + SYSCALL_BYTES);
+        Ok(Registers { orig_rax, rip, rsp, ..call }.with_arguments([call.rsp - 8, 1, 0, 0, 8, r9]))
+    }
+
+    fn write_stack(&self, address: u64, words: &[u64]) -> io::Result<()> {
+        let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
+        // Only the first can wait for write tracking, and only the second can grow a stack.
+        procvm::write(self.pid, RemoteAddr::new(address), &bytes)
+            .or_else(|_| self.memory.write_all_at(&bytes, address))
     }
 }
 
@@ -143,7 +159,13 @@ impl Frame {
 /// As in the kernel, an error after some bytes is reported as their count, except for a
 /// [broken connection](syscalls::transfers::is_broken_connection).
 #[rustfmt::skip]
-const CODE: [u8; 80] = [
+const CODE: [u8; 96] = [
+    0x0f, 0x05,                         // wait: syscall               ; ppoll
+    0x83, 0xf8, 0xfc,                   //       cmp eax, -EINTR
+    0x58, 0x5f, 0x5e, 0x5a,             //       pop rax, rdi, rsi, rdx
+    0x41, 0x5a, 0x41, 0x58,             //       pop r10, r8
+    0x59,                               //       pop rcx               ; the `struct pollfd`
+    0x74, 0x3c,                         //       je end
     0x0f, 0x05,                         // call: syscall
     0x48, 0x85, 0xc0,                   //       test rax, rax
     0x7e, 0x27,                         //       jle last
@@ -170,6 +192,9 @@ const CODE: [u8; 80] = [
     0x5c,                               //       pop rsp
     0xff, 0xe1,                         //       jmp rcx
 ];
+
+/// The offset of the label `call` in [`CODE`].
+const CALL_OFFSET: u64 = 16;
 
 const SYSCALL_BYTES: u64 = 2;
 const STATE_WORDS: usize = 13;

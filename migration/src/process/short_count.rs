@@ -14,7 +14,7 @@ use machine::sys::ptrace::{ERESTARTNOINTR, ERESTARTSYS, Registers};
 use machine::sys::{pidfd, procvm};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
-use rustix::net::{SocketType, sockopt};
+use rustix::net::{AddressFamily, SocketType, sockopt};
 use rustix::termios::{LocalModes, SpecialCodeIndex, tcgetattr};
 use syscalls::abi::{IOVECS_MAX, low_i32};
 use syscalls::transfers::{MAX_RW_COUNT, NEVER_BLOCKING_DEVICES, Payload, Transfer, TransferKind};
@@ -47,6 +47,7 @@ impl ShortCount {
         if registers.rax >= total
             || buffers.receives_control(transfer)
             || !waits_for_all(pid, transfer, total)?
+            || could_miss_the_rest(pid, transfer, total - registers.rax)
         {
             return None;
         }
@@ -109,6 +110,29 @@ pub(crate) fn must_not_be_stopped(pid: LocalPid, nr: u64, args: &[u64; 6]) -> bo
         let total = buffers.total_bytes();
         buffers.receives_control(transfer) && total > 1 && waits_for_all(pid, transfer, total) == Some(true)
     })
+}
+
+/// Returns the event that the rest of a blocking transfer waits for, if `poll` reports it exactly when a byte can move. It
+/// does not for a write to a socket or terminal, which can succeed or fail without `POLLOUT`.
+pub(super) fn awaited_event(pid: LocalPid, transfer: Transfer) -> Option<PollFlags> {
+    // Unlike the transfer, `poll` does not hold its file. Another thread could give the descriptor to another one meanwhile.
+    procfs::threads(pid).ok().filter(|threads| threads.len() == 1)?;
+    let flags = procfs::FdInfo::read(pid, low_i32(transfer.fd)).ok()?.flags()?;
+    if transfer.is_nonblocking || flags & libc::O_NONBLOCK != 0 || transfer.payload == Payload::Messages {
+        return None;
+    }
+    let path = format!("/proc/{pid}/fd/{}", low_i32(transfer.fd));
+    let file = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
+    match (transfer.kind, FileType::from_raw_mode(file.stx_mode.into())) {
+        (TransferKind::Write, FileType::Fifo) => Some(PollFlags::OUT),
+        (TransferKind::ReceiveAll, FileType::Socket) => {
+            let socket = duplicate(pid, transfer)?;
+            // The kernel restarts no call that has a timeout.
+            let has_timeout = sockopt::socket_timeout(&socket, sockopt::Timeout::Recv).ok()?.is_some();
+            (!has_timeout && receive_minimum(&socket)? <= 1).then_some(PollFlags::IN)
+        }
+        _ => None,
+    }
 }
 
 /// The memory that a transfer reads or writes.
@@ -193,9 +217,24 @@ fn socket_waits_for_all(socket: &OwnedFd, transfer: Transfer, total: u64) -> Opt
         // On a stream the last message that was counted may be incomplete.
         return Some(!is_stream);
     }
+    Some(is_stream && (transfer.kind != TransferKind::Read || total <= receive_minimum(socket)?.into()))
+}
+
+/// Returns whether a receive of `rest` bytes could wait although they have arrived. TCP wakes it only for `SO_RCVLOWAT` bytes.
+fn could_miss_the_rest(pid: LocalPid, transfer: Transfer, rest: u64) -> bool {
+    let is_below_minimum = |socket: OwnedFd| {
+        sockopt::socket_domain(&socket) != Ok(AddressFamily::UNIX)
+            && receive_minimum(&socket).is_some_and(|minimum| rest < minimum.into())
+    };
+    matches!(transfer.kind, TransferKind::Read | TransferKind::ReceiveAll)
+        && transfer.payload != Payload::Messages
+        && duplicate(pid, transfer).is_some_and(is_below_minimum)
+}
+
+fn receive_minimum(socket: &OwnedFd) -> Option<u32> {
     let mut minimum = [0; 4];
     machine::sys::sockopt::get(socket.as_fd(), libc::SO_RCVLOWAT, &mut minimum).ok()?;
-    Some(is_stream && (transfer.kind != TransferKind::Read || total <= u32::from_ne_bytes(minimum).into()))
+    Some(u32::from_ne_bytes(minimum))
 }
 
 fn duplicate(pid: LocalPid, transfer: Transfer) -> Option<OwnedFd> {
