@@ -5,7 +5,7 @@ use cluster_tests::support::by_tier;
 
 use super::commands::{restore, stop, take_pid};
 use super::reboots::{reboot, shut_down};
-use super::{assert_fails, attempt, node_with_pause_at, run_as, while_paused};
+use super::{assert_fails, attempt, node_with_pause_at, run_as, suspend_and_kill, while_paused};
 use crate::workers::observe::{note, wait_timeout, wait_until};
 use crate::workers::shell::{ONE_CORE, Shell, cluster};
 
@@ -25,8 +25,8 @@ pub(super) fn are_exact_or_refused() {
     a_nameless_file_outlives_its_directory(&Shell::new(&lab, "nameless"));
 }
 
-/// A job with a lock is not preempted, but survives a reboot.
-pub(super) fn locks_are_released_only_at_need() {
+/// A job keeps its lock while it is preempted, and needs consent to take it again after a reboot.
+pub(super) fn a_lock_is_kept_until_a_reboot() {
     let mut lab = cluster(1, ONE_CORE);
     let shell = Shell::on_disk(&lab, "need");
     shell.write("locker", "seq 1000 >data; exec 3<>data; flock 3; exec idle locker 1");
@@ -35,8 +35,8 @@ pub(super) fn locks_are_released_only_at_need() {
     for name in ["locker", "holder"] {
         shell.pid(name);
     }
-    let urgent = shell.submit("-- true");
-    wait_until(&lab, "the refusal", || note(&lab, &locker).contains("it holds a lock on"));
+    let urgent = shell.submit("-- sh -c '! flock -n data true && exec idle urgent 1'");
+    shell.pid("urgent");
     shut_down(&lab);
     reboot(&mut lab);
     let shell = Shell::on_disk(&lab, "need");
@@ -107,8 +107,11 @@ fn refusals(shell: &Shell<'_>) {
             scope.spawn(move || assert_fails(shell, &line, 6, reason));
         }
         for job in noted.iter().chain([&job]) {
-            let line = format!("homing suspend {job}");
-            scope.spawn(move || assert_fails(shell, &line, 6, "another program could take unnoticed"));
+            scope.spawn(move || {
+                suspend_and_kill(User::Worker, shell, job);
+                assert_fails(shell, &format!("homing resume {job}"), 6, "the program held its lock");
+                shell.run(&format!("homing resume {job}"));
+            });
         }
     });
     for running in programs.into_iter().map(|(running, _)| running).chain([rival]) {
@@ -225,6 +228,20 @@ fn a_released_lock_needs_consent(shell: &Shell<'_>) {
     let restored = restore(shell, "--ignore-missing saved");
     assert_eq!(attempt(shell, "flock -n mutex true").code, 1);
     shell.finish(restored);
+
+    // Only the mapping holds this shared open file description lock, and the kernel names no holder.
+    let mapper = "import ctypes, fcntl, os\nfcntl.fcntl(3, fcntl.F_OFD_SETLK, bytes(32))\n\
+        ctypes.CDLL(None).mmap(None, 4, 1, 2, 3, None)\nos.close(3)\nos.system('idle mapper 1')";
+    shell.write("mapper.py", mapper);
+    let original = shell.start("sh -c 'rm stop; echo 1 >data; exec python3 mapper.py 3<data'");
+    shell.pid("mapper");
+    stop(shell, original, "mapped");
+    assert_fails(
+        shell,
+        "homing restore mapped",
+        125,
+        "data (the program's mapping of it may have held a lock",
+    );
 }
 
 /// The directory is gone, as `/run/user/UID` is after a logout.

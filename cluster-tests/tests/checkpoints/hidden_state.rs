@@ -3,7 +3,7 @@
 use cluster_tests::lab::{Lab, RunningProgram, User};
 
 use super::commands::{restore, stop, take_pid, wait_until_restored};
-use super::{assert_fails, assert_fails_as, run_as};
+use super::{assert_fails, assert_fails_as, assert_unsaved_and_resume, run_as, suspend_and_kill};
 use crate::workers::observe::wait_timeout;
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
@@ -12,7 +12,7 @@ pub(super) fn landlock() {
     let shell = with_script(&lab, "landlock");
     let id = shell.submit("-- python3 hidden_state.py job landlock");
     shell.pid("job");
-    assert_fails(&shell, &format!("homing suspend {id}"), 6, "Landlock");
+    assert_unsaved_and_resume(&shell, &id, "Landlock");
     let restricted =
         [(User::Worker, "landlock-in-thread"), (User::Root, "landlock")].map(|(user, action)| {
             let running = start(&shell, user, action, action);
@@ -64,14 +64,14 @@ fn named_memory(shell: &Shell<'_>) {
     let id = shell.submit("-- python3 hidden_state.py job write");
     shell.pid("job");
     let partner = start(shell, User::Worker, "partner", "write");
-    assert_fails(shell, &format!("homing suspend {id}"), 6, "shares /dev/shm/shared with process");
+    assert_unsaved_and_resume(shell, &id, "shares /dev/shm/shared with process");
     shell.run(&format!("kill {}", partner.pid()));
 
     // Another user cannot prevent a suspension by reading, but cannot be saved while the job writes.
     let reader = start(shell, User::Colleague, "reader", "read");
     let line = format!("homing checkpoint --stop {} saved", reader.pid());
     assert_fails_as(User::Colleague, shell, &line, 6, "shares /dev/shm/shared with process");
-    shell.run(&format!("homing suspend {id}"));
+    suspend_and_kill(User::Worker, shell, &id);
     shell.finish(reader);
     shell.run(&format!("homing resume {id}"));
     assert_eq!(shell.wait(&id), 0);

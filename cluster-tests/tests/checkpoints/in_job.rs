@@ -1,7 +1,7 @@
 //! A job runs `homing restore`.
 
 use super::commands::stop;
-use super::{assert_fails, attempt};
+use super::{assert_unsaved_and_resume, attempt};
 use crate::workers::observe::{job, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster, succeeded};
 
@@ -25,7 +25,7 @@ pub(super) fn ends_with_it() {
     };
 
     let id = restore_in_job("homing restore saved");
-    assert_fails(&shell, &format!("homing suspend {id}"), 6, "`homing restore`, which cannot be saved");
+    assert_unsaved_and_resume(&shell, &id, "`homing restore`, which cannot be saved");
     shell.run(&format!("homing update {id} --time 1s"));
     wait_for_end(&id, 124);
 

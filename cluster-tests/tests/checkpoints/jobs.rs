@@ -3,8 +3,10 @@
 use cluster_tests::lab::{Lab, User};
 use cluster_tests::support::wait_for;
 
-use super::{assert_fails, attempt, has_file};
-use crate::workers::observe::{job, wait_timeout, wait_until};
+use super::{
+    assert_fails, assert_unsaved_and_resume, attempt, has_file, kill_frozen, record_file, suspend_and_kill,
+};
+use crate::workers::observe::{job, proc_file, wait_timeout, wait_until};
 use crate::workers::shell::{NO_BALANCING, ONE_CORE, Shell, cluster, succeeded};
 
 pub(super) fn by_its_owner() {
@@ -12,10 +14,9 @@ pub(super) fn by_its_owner() {
     output_and_time_continue(&Shell::new(&lab, "output"));
     a_refused_job_continues(&Shell::new(&lab, "refused"));
     steps_and_fork_servers_continue(&Shell::new(&lab, "steps"));
-    until_in_time(&lab, "signal", |shell| a_signal_is_never_lost(shell, libc::SIGTERM));
     // Only the alarm of the program's own timer is raised again after a restore.
-    until_in_time(&lab, "alarm", |shell| a_signal_is_never_lost(shell, libc::SIGALRM));
-    until_in_time(&lab, "listener", a_connection_is_never_lost);
+    input_is_never_lost(&Shell::new(&lab, "alarm"), "os.kill(pid, 14)", 128 + libc::SIGALRM);
+    input_is_never_lost(&Shell::new(&lab, "listener"), "own.connect('\\0listener'); own.send(b'*')", 42);
     an_array_is_suspended_and_cancelled(&Shell::new(&lab, "array"));
     a_released_lock_stays_released(&Shell::new(&lab, "lock"));
 }
@@ -28,7 +29,7 @@ fn a_released_lock_stays_released(shell: &Shell<'_>) {
         "exec </tmp/open/file 3</tmp/recreated/file; idle waiting 1; cat && cat <&3 && mkdir /tmp/lock";
     let id = shell.submit(&format!("-- sh -c '{script}'"));
     shell.pid("waiting");
-    shell.run(&format!("homing suspend {id}"));
+    suspend_and_kill(User::Worker, shell, &id);
     shell.run("rm -r /tmp/lock /tmp/open /tmp/recreated");
     shell.run("mkdir /tmp/recreated");
     shell.stop();
@@ -46,7 +47,7 @@ fn output_and_time_continue(shell: &Shell<'_>) {
         shell.start_as(User::Colleague, &format!("homing suspend {id}")).finish(wait_timeout()).unwrap();
     assert_eq!(denied.code, 4);
     shell.run(&format!("homing suspend {id}"));
-    assert_ne!(attempt(shell, &format!("kill -0 {worker}")).code, 0);
+    assert!(proc_file(shell.lab, worker, "status").contains("tracing stop"));
     assert_eq!(shell.run(&format!("homing slurm squeue -h -o %T -j {id}")), "SUSPENDED");
     assert_eq!(shell.run(&format!("homing logs {id}")), "first");
 
@@ -74,9 +75,10 @@ fn output_and_time_continue(shell: &Shell<'_>) {
 }
 
 fn a_refused_job_continues(shell: &Shell<'_>) {
-    let id = shell.submit("-- bash -c 'exec 3<>/dev/udp/127.0.0.1/9; exec idle connected 1'");
-    shell.pid("connected");
-    assert_fails(shell, &format!("homing suspend {id}"), 6, "descriptor 3");
+    shell.write("traced.pl", "syscall 101, 0, 0, 0, 0; $0 = 'traced'; open F, '>traced.pid'; print F qq($$\\n); close F; sleep 1 until -e 'stop'");
+    let id = shell.submit("-- perl -e 'system q(perl traced.pl)'");
+    shell.pid("traced");
+    assert_fails(shell, &format!("homing suspend {id}"), 6, "is traced by");
     wait_for_event(shell, &format!("job {id} could not be suspended, and keeps running: "));
     shell.write(
         "forks.pl",
@@ -84,11 +86,11 @@ fn a_refused_job_continues(shell: &Shell<'_>) {
     );
     let limited = shell.submit("--cpus 0 --mem-limit 80M -- perl forks.pl");
     shell.pid("forks");
-    assert_fails(shell, &format!("homing suspend {limited}"), 6, "its limit is 80 MiB");
+    assert_unsaved_and_resume(shell, &limited, "its limit is 80 MiB");
     let others_view =
         succeeded(&shell.start_as(User::Colleague, "homing jobs").finish(wait_timeout()).unwrap());
     assert!(
-        others_view.contains("could not be suspended") && !others_view.contains("descriptor"),
+        others_view.contains("could not be suspended") && !others_view.contains("traced by"),
         "{others_view}"
     );
     shell.stop();
@@ -103,55 +105,42 @@ fn steps_and_fork_servers_continue(shell: &Shell<'_>) {
     shell.write("script", &format!("#!/bin/sh\n{steps}\n"));
     let id = shell.run("homing slurm sbatch --parsable -o out -e /dev/null script");
     shell.pid("waits");
-    shell.run(&format!("homing suspend {id}"));
+    suspend_and_kill(User::Worker, shell, &id);
     shell.run(&format!("homing resume {id}"));
     wait_for_state(shell.lab, &id, "running");
     shell.stop();
     assert_eq!((shell.wait(&id), shell.read("out")), (0, "[0]\n[0]\nstop\n".into()));
 }
 
-/// Repeats a race with a suspension until it returns that its sender was in time.
-fn until_in_time(lab: &Lab, name: &str, race: impl Fn(&Shell<'_>) -> bool) {
-    let was_in_time = (0..10).any(|round| race(&Shell::new(lab, &format!("{name}-{round}"))));
-    assert!(was_in_time, "the {name} was always too late");
-}
-
-/// Either the signal arrives too late and is refused, or it ends the job, before or after a resumption.
-fn a_signal_is_never_lost(shell: &Shell<'_>, number: i32) -> bool {
-    let id = shell.submit("-- idle large 90");
-    let pid = shell.pid("large");
-    let suspending = shell.start(&format!("homing suspend {id}"));
-    let record = format!("/var/lib/homing/jobs/{id}_0.0");
-    let signal = format!("until [ -s {record}/checkpoint ]; do :; done; kill -{number} {pid}");
-    let is_sent = shell.lab.node(1).run(&["sh", "-c", &signal]).is_ok();
-    suspending.finish(wait_timeout()).unwrap();
-    attempt(shell, &format!("homing {} {id}", if is_sent { "resume" } else { "cancel" }));
-    assert_eq!(shell.wait(&id), 128 + if is_sent { number } else { libc::SIGTERM });
-    wait_until(shell.lab, "the checkpoint to be removed", || checkpoint_count(shell.lab) == 0);
-    is_sent
-}
-
-/// Either the client finds no listener, or the job gets its message.
-fn a_connection_is_never_lost(shell: &Shell<'_>) -> bool {
-    let server = "import os, socket\nheap = os.urandom(90 << 20)\n\
+/// `send` reaches one job while it is being saved or is frozen, and another before its processes are killed.
+fn input_is_never_lost(shell: &Shell<'_>, send: &str, status: i32) {
+    let server = "import os, socket\nheap = os.urandom(20 << 20)\n\
         listener = socket.create_server('\\0listener', family=socket.AF_UNIX)\n\
         print(os.getpid(), file=open('server.pid', 'w'))\nexit(listener.accept()[0].recv(1)[0])";
     shell.write("server.py", server);
-    let id = shell.submit("-- python3 server.py");
-    shell.pid("server");
-    let client = format!(
-        "import glob, os, socket\nprint('ready', flush=True)\n\
-         while not any(map(os.path.getsize, glob.glob('/var/lib/homing/jobs/{id}_0.0/checkpoint'))): pass\n\
-         client = socket.socket(socket.AF_UNIX)\nclient.connect('\\0listener')\nclient.send(b'*')"
-    );
-    shell.write("client.py", &client);
-    let sending = shell.start_as(User::Root, "python3 client.py");
-    sending.wait_for_output(wait_timeout(), |output| !output.is_empty()).unwrap();
-    attempt(shell, &format!("homing suspend {id}"));
-    let is_sent = sending.finish(wait_timeout()).unwrap().code == 0;
-    attempt(shell, &format!("homing {} {id}", if is_sent { "resume" } else { "cancel" }));
-    assert_eq!(shell.wait(&id), if is_sent { i32::from(b'*') } else { 143 });
-    is_sent
+    for is_killed in [false, true] {
+        let (id, pid) = (shell.submit("-- python3 server.py"), shell.pid("server"));
+        let client = format!(
+            "import glob, os, socket\nprint('ready', flush=True)\n\
+             while not any(map(os.path.getsize, glob.glob('{}'))): pass\n\
+             own, pid = socket.socket(socket.AF_UNIX), {pid}\n{send}",
+            record_file(&id, "checkpoint")
+        );
+        shell.write("client.py", &client);
+        let sending = shell.start_as(User::Root, "python3 client.py");
+        sending.wait_for_output(wait_timeout(), |output| !output.is_empty()).unwrap();
+        shell.run(&format!("sh -ec 'rm server.pid; homing suspend {id}'"));
+        succeeded(&sending.finish(wait_timeout()).unwrap());
+        if is_killed {
+            kill_frozen(shell.lab, &id);
+            assert_fails(shell, &format!("homing resume {id}"), 6, "its checkpoint lacks that");
+            shell.run(&format!("homing cancel {id}"));
+            wait_until(shell.lab, "the checkpoint to be removed", || checkpoint_count(shell.lab) == 0);
+        } else {
+            attempt(shell, &format!("homing resume {id}"));
+            assert_eq!(shell.wait(&id), status);
+        }
+    }
 }
 
 pub(super) fn with_changed_input() {
@@ -162,7 +151,7 @@ pub(super) fn with_changed_input() {
         let id = shell
             .submit(&format!("--cpus 0 --restart {restart} --stdin input -- sh -c 'idle {restart} 1; cat'"));
         shell.pid(restart);
-        shell.run(&format!("homing suspend {id}"));
+        suspend_and_kill(User::Worker, shell, &id);
         id
     });
     shell.write("input", "other");
@@ -213,6 +202,7 @@ fn an_array_is_refused_as_a_whole(shell: &Shell<'_>) {
     let id = shell.submit("--cpus 0 --array 0-1 --stdin input -- sh -c 'idle $HOMING_TASK 1; cat'");
     let _ = ["0", "1"].map(|task| shell.pid(task));
     shell.run(&format!("homing suspend {id}"));
+    ["0", "1"].into_iter().for_each(|task| kill_frozen(shell.lab, &format!("{id}_{task}")));
     shell.write("input", "other");
     let fifo = format!("/var/lib/homing/jobs/{id}_1.0/temporary-files");
     shell.lab.node(1).run(&["mkfifo", &fifo]).unwrap();
@@ -261,7 +251,7 @@ pub(super) fn by_the_cluster() {
     home.run(&["mount", "-o", "remount,size=900M", "/"]).unwrap();
     let large = shell.submit("--cpus 0 -- idle large 110");
     shell.pid("large");
-    assert_fails(&shell, &format!("homing suspend {large}"), 6, "share of its home's disk");
+    assert_unsaved_and_resume(&shell, &large, "share of its home's disk");
 
     shell.run("truncate -s 40M /tmp/scratch");
     let draining = home.start_homing(&["drain", "n1", "--wait", "--suspend"]).unwrap();

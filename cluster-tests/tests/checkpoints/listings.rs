@@ -1,8 +1,8 @@
 //! A program that is reading a directory continues with the same names after a restore, or is not saved.
 
-use cluster_tests::lab::Backend;
+use cluster_tests::lab::{Backend, User};
 
-use super::assert_fails;
+use super::{assert_fails, assert_unsaved_and_resume, suspend_and_kill};
 use crate::stays::file_systems::mount_disk;
 use crate::workers::observe::wait_until;
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
@@ -31,9 +31,9 @@ pub(super) fn in_overlay() {
         (shell, job)
     };
     let (shell, job) = submit("changed-later", "");
-    for verb in ["suspend", "resume", "suspend"] {
-        shell.run(&format!("homing {verb} {job}"));
-    }
+    suspend_and_kill(User::Worker, &shell, &job);
+    shell.run(&format!("homing resume {job}"));
+    suspend_and_kill(User::Worker, &shell, &job);
     let remove_seen = |fields: &str| {
         shell.run(&format!(
             "sh -c 'for name in $(cut -d\" \" -f{fields} seen); do rm /tmp/merged/data/$name; done'"
@@ -47,7 +47,7 @@ pub(super) fn in_overlay() {
     assert_eq!((shell.wait(&job), shell.run(&format!("homing logs {job}"))), (0, "3002".into()));
 
     let (shell, job) = submit("changed-while-open", "mkdir '/tmp/merged/data/new'");
-    assert_fails(&shell, &format!("homing suspend {job}"), 6, "has changed since");
+    assert_unsaved_and_resume(&shell, &job, "has changed since");
     shell.stop();
     assert_eq!(shell.wait(&job), 0);
 
@@ -73,7 +73,7 @@ pub(super) fn that_a_new_open_would_change(_: Backend) {
             .write("lister", &format!("opendir D, '{path}'; readdir D; {then}; exit system 'idle lister 1'"));
         let job = shell.submit("-- perl lister");
         shell.pid("lister");
-        assert_fails(&shell, &format!("homing suspend {job}"), 6, reason);
+        assert_unsaved_and_resume(&shell, &job, reason);
         shell.stop();
         assert_eq!(shell.wait(&job), 0);
     }

@@ -4,7 +4,7 @@ use cluster_tests::lab::{Lab, User};
 
 use super::reboots::{reboot, reboot_with, shut_down};
 use super::temporary::wait_until_aged;
-use super::{assert_fails, assert_fails_as, has_file, record_file, run_as};
+use super::{assert_fails, assert_fails_as, has_file, record_file, run_as, suspend_and_kill};
 use crate::workers::observe::{wait_timeout, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster, succeeded};
 
@@ -385,7 +385,7 @@ fn suspend(user: User, shell: &Shell<'_>, name: &str, script: &str) -> String {
     shell.write(name, &script.replace("PAUSE", &format!("idle {name} 1")));
     let id = run_as(user, shell, &format!("homing submit --cpus 0 -- bash {name}"));
     shell.pid(name);
-    run_as(user, shell, &format!("homing suspend {id}"));
+    suspend_and_kill(user, shell, &id);
     id
 }
 

@@ -1,8 +1,9 @@
 //! `homing checkpoint`, `homing restore`, and jobs that are suspended.
 
-mod commands;
+pub(crate) mod commands;
 mod descriptors;
 mod edited;
+mod frozen;
 mod hidden_state;
 mod in_job;
 mod jobs;
@@ -16,12 +17,13 @@ pub(crate) mod reboots;
 mod replaced;
 mod settings;
 mod temporary;
+mod upgrades;
 
 use cluster_tests::harness::Tests;
 use cluster_tests::lab::{Backend, Lab, ProgramOutput, User};
 use cluster_tests::programs::WorkerProgram;
 
-use crate::workers::observe::{wait_timeout, wait_until};
+use crate::workers::observe::{job, wait_timeout, wait_until};
 use crate::workers::programs::install_compiled;
 use crate::workers::shell::{NO_BALANCING, Shell, cluster, succeeded};
 
@@ -29,7 +31,12 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     let tests = kinds::add_tests(tests);
     let tests = programs::PROGRAMS.iter().fold(tests, |tests, program| {
         let name = format!("{}_is_restored_from_random_instants", program.name);
-        tests.on_if_installed(&[program.needs], Backend::Namespaces, &name, |_| program.stop_and_restore())
+        let suspended = format!("{}_is_suspended_at_random_instants", program.name);
+        tests
+            .on_if_installed(&[program.needs], Backend::Namespaces, &name, |_| program.stop_and_restore())
+            .on_if_installed(&[program.needs], Backend::Namespaces, &suspended, |_| {
+                program.suspend_and_resume()
+            })
     });
     tests
         .on_namespaces("a_refusal_names_its_reason_and_harms_nothing", commands::refusals)
@@ -73,14 +80,25 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         .on_namespaces("a_recreated_directory_of_another_user_holds_the_job", locks::in_a_recreated_directory)
         .on_namespaces("a_stalled_mount_delays_no_save_and_holds_the_job", locks::beside_a_stalled_mount)
         .on_namespaces("a_mount_that_hides_saved_files_holds_the_job", locks::behind_a_mount)
-        .on_namespaces("locks_are_released_only_at_need", descriptors::locks_are_released_only_at_need)
+        .on_namespaces(
+            "a_preempted_job_keeps_its_lock_until_a_reboot",
+            descriptors::a_lock_is_kept_until_a_reboot,
+        )
         .on_namespaces("only_roots_programs_hold_roots_jobs", locks::of_root)
         .on_namespaces("a_lock_that_is_released_during_a_shutdown_stays_so", locks::during_a_shutdown)
         .on_namespaces("what_a_job_restores_ends_with_it", in_job::ends_with_it)
         .on_namespaces("a_job_is_suspended_and_resumed", jobs::by_its_owner)
+        .on_namespaces("a_suspended_job_keeps_all_but_its_memory", frozen::keep_all_but_memory)
+        .on_namespaces("a_frozen_job_is_restored_or_reported_lost", frozen::through_failures)
+        .on_namespaces("a_stopped_job_keeps_its_device", frozen::with_a_device)
         .on_namespaces("resume_reports_a_job_that_cannot_be_restored", jobs::with_changed_input)
         .on_namespaces("a_suspension_waits_for_a_slow_agent", jobs::with_a_slow_agent)
         .on_namespaces("a_job_is_suspended_for_a_drain_and_for_a_higher_priority", jobs::by_the_cluster)
+        .with_another_version(
+            Backend::Namespaces,
+            "what_another_version_has_saved_continues",
+            upgrades::from_another_version,
+        )
         .on_namespaces("a_pool_continues_after_orderly_reboots", reboots::orderly)
         .on_namespaces("a_power_cut_during_a_suspension_gives_native_output_or_75", reboots::power_cuts)
 }
@@ -109,13 +127,47 @@ fn run_as(user: User, shell: &Shell<'_>, script: &str) -> String {
     succeeded(&shell.start_as(user, &format!("sh -ec '{script}'")).finish(wait_timeout()).unwrap())
 }
 
-/// Returns the path of a file in the record of a job's first attempt.
+/// Returns the path of a file in the record of the first attempt of a job or task.
 fn record_file(id: &str, name: &str) -> String {
-    format!("/var/lib/homing/jobs/{id}_0.0/{name}")
+    format!("/var/lib/homing/jobs/{id}{}.0/{name}", if id.contains('_') { "" } else { "_0" })
 }
 
 fn has_file(lab: &Lab, id: &str, name: &str) -> bool {
     lab.node(1).run(&["test", "-e", &record_file(id, name)]).is_ok()
+}
+
+/// Returns the PID of the parent of a job's first attempt.
+fn parent_of(lab: &Lab, id: &str) -> u64 {
+    let program = lab.node(1).read_file(&record_file(id, "program")).unwrap();
+    serde_json::from_slice::<serde_json::Value>(&program).unwrap()["subreaper"][0].as_u64().unwrap()
+}
+
+/// Suspends jobs and has their processes killed, so that they continue from their checkpoints in this boot too.
+#[track_caller]
+fn suspend_and_kill(user: User, shell: &Shell<'_>, ids: &str) {
+    run_as(user, shell, &format!("homing suspend {ids}"));
+    ids.split(' ').for_each(|id| kill_frozen(shell.lab, id));
+}
+
+/// Terminates the parent of a suspended task, and waits until that has killed the processes.
+fn kill_frozen(lab: &Lab, id: &str) {
+    let kill = format!("kill {}; flock -s {} true", parent_of(lab, id), record_file(id, "checkpoint"));
+    lab.node(1).run(&["sh", "-ec", &kill]).unwrap();
+}
+
+/// Suspends a job that cannot be saved for this reason.
+#[track_caller]
+fn assert_unsaved(shell: &Shell<'_>, id: &str, reason: &str) {
+    assert_fails(shell, &format!("homing suspend {id}"), 0, reason);
+    let row = job(shell.lab, id);
+    assert!(row["state"] == "suspended" && row["unsaved"] == 1, "{row}");
+}
+
+/// Like [`assert_unsaved`], and resumes the job.
+#[track_caller]
+fn assert_unsaved_and_resume(shell: &Shell<'_>, id: &str, reason: &str) {
+    assert_unsaved(shell, id, reason);
+    shell.run(&format!("homing resume {id}"));
 }
 
 /// Starts a cluster of one node that has the program `pause_at`.

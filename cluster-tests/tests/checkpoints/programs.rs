@@ -1,14 +1,14 @@
-//! Real programs are stopped at random instants, and must give their native output after a restore.
+//! Real programs are stopped at random instants, and must give their native output after a restore or a resumption.
 
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cluster_tests::lab::RunningProgram;
 use cluster_tests::support::{Rng, by_tier, migrate_alone};
 
 use super::attempt;
 use super::commands::stands_in;
-use crate::workers::observe::{wait_timeout, wait_until};
+use crate::workers::observe::{job, wait_timeout, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
 /// A program that writes its result to the file `out`.
@@ -31,14 +31,7 @@ impl RealProgram {
     pub(super) fn stop_and_restore(&self) {
         let lab = cluster(1 + u8::try_from(self.guests.len()).unwrap(), NO_BALANCING);
         let (shell, mut rng) = (Shell::new(&lab, self.name), Rng::new());
-        shell.write(self.source.0, self.source.1);
-        shell.run("sh -c 'seq 400000 | rev >input'");
-        shell.run(self.prepare);
-        let (native, started) = (self.start(&shell, &[]), Instant::now());
-        let native = (native.finish(wait_timeout()).unwrap().code, shell.read("out"));
-        assert!(native.0 == 0 && !native.1.is_empty(), "{native:?}");
-        // The last stop of a run comes on average after half of its time or later.
-        let delay_max = started.elapsed() * 2 / (self.stops + 1);
+        let (native, delay_max) = self.run_natively(&shell);
         let (rounds, mut restored, mut refused) = (by_tier(2, 3, 20), 0, 0);
         while restored < rounds {
             let mut running = self.start(&shell, self.guests);
@@ -62,6 +55,44 @@ impl RealProgram {
             assert_eq!((finished.code, shell.read("out")), native, "{}", shell.read("log"));
         }
         println!("{}: restored {restored} times, refused {refused} times", self.name);
+    }
+
+    pub(super) fn suspend_and_resume(&self) {
+        let lab = cluster(1, NO_BALANCING);
+        let (shell, mut rng) = (Shell::new(&lab, self.name), Rng::new());
+        let (native, delay_max) = self.run_natively(&shell);
+        shell.write("job", &format!("exec {} >out 2>&1", self.command));
+        let (rounds, mut resumed, mut unsaved) = (by_tier(2, 3, 20), 0, 0);
+        while resumed < rounds {
+            shell.run("rm -rf workers out objects rows");
+            let id = shell.submit("-- sh job");
+            for _ in 0..self.stops.min(rounds - resumed) {
+                thread::sleep(delay_max.mul_f64(rng.fraction()));
+                let suspended = attempt(&shell, &format!("homing suspend {id}"));
+                let (row, reason) = (job(&lab, &id), String::from_utf8_lossy(&suspended.stderr));
+                if suspended.code != 0 {
+                    assert!(reason.contains("finished"), "{reason}");
+                    break;
+                }
+                resumed += u32::from(row["state"] == "suspended");
+                unsaved += row["unsaved"].as_u64().unwrap();
+                shell.run(&format!("homing resume {id}"));
+            }
+            assert_eq!((shell.wait(&id), shell.read("out")), native, "{}", shell.read("log"));
+        }
+        println!("{}: resumed {resumed} times, {unsaved} of them unsaved", self.name);
+    }
+
+    /// Returns the status and the output, and the longest time between two stops.
+    fn run_natively(&self, shell: &Shell<'_>) -> ((i32, String), Duration) {
+        shell.write(self.source.0, self.source.1);
+        shell.run("sh -c 'seq 400000 | rev >input'");
+        shell.run(self.prepare);
+        let (native, started) = (self.start(shell, &[]), Instant::now());
+        let native = (native.finish(wait_timeout()).unwrap().code, shell.read("out"));
+        assert!(native.0 == 0 && !native.1.is_empty(), "{native:?}");
+        // The last stop of a run comes on average after half of its time or later.
+        (native, started.elapsed() * 2 / (self.stops + 1))
     }
 
     fn start(&self, shell: &Shell<'_>, guests: &[&str]) -> RunningProgram {

@@ -3,7 +3,7 @@
 use cluster_tests::lab::User;
 
 use super::commands::stop;
-use super::{assert_fails, attempt, node_with_pause_at, run_as, while_paused};
+use super::{assert_fails, attempt, node_with_pause_at, run_as, suspend_and_kill, while_paused};
 use crate::workers::observe::{job, wait_timeout, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster, succeeded};
 
@@ -16,7 +16,7 @@ pub(super) fn before_the_check() {
 fn a_job_waits_for_its_own_output(shell: &Shell<'_>) {
     let id = shell.submit("-- sh -c 'umask 077; exec >result; idle waiting 1; echo private'");
     shell.pid("waiting");
-    shell.run(&format!("homing suspend {id}"));
+    suspend_and_kill(User::Worker, shell, &id);
     run_as(User::Colleague, shell, "mv result own; umask 0; : >result");
     shell.stop();
     attempt(shell, &format!("homing resume {id}"));

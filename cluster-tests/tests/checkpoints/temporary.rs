@@ -5,7 +5,7 @@ use cluster_tests::support::restart_agents;
 
 use super::commands::stop;
 use super::reboots::{reboot, reboot_with, shut_down};
-use super::{assert_fails, record_file, run_as};
+use super::{assert_fails, record_file, run_as, suspend_and_kill};
 use crate::workers::observe::{job, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
@@ -50,14 +50,13 @@ pub(super) fn only_used() {
         );
     };
     // The last checkpoint must have the files that were used before the first. The agent is killed in between.
-    for (step, verb) in ["suspend", "resume", "suspend"].into_iter().enumerate() {
-        if step == 1 {
-            restart_agents(&lab, 1..=1, &[], &[]);
-            shell.run("sh -c 'rm -r /tmp/renewed; mkdir /tmp/renewed'");
-            assert_held_for("renewed", "/tmp/renewed/log", &shell);
-        }
-        shell.run(&format!("homing {verb} {}", ids.join(" ")));
-        run_as(User::Colleague, &shell, &format!("homing {verb} {large}"));
+    let jobs = [(User::Worker, ids.join(" ")), (User::Colleague, large.clone())];
+    jobs.iter().for_each(|(user, ids)| suspend_and_kill(*user, &shell, ids));
+    restart_agents(&lab, 1..=1, &[], &[]);
+    shell.run("sh -c 'rm -r /tmp/renewed; mkdir /tmp/renewed'");
+    assert_held_for("renewed", "/tmp/renewed/log", &shell);
+    for verb in ["resume", "suspend"] {
+        jobs.iter().for_each(|(user, ids)| _ = run_as(*user, &shell, &format!("homing {verb} {ids}")));
     }
     drop(unrelated);
     shut_down(&lab);
@@ -155,9 +154,9 @@ pub(super) fn of_others() {
         id
     });
     // The second checkpoint must still know whose files have been used.
-    for verb in ["suspend", "resume", "suspend"] {
-        shell.run(&format!("homing {verb} {changed} {alone} {crowded} {below} {stated} {above} {listing}"));
-    }
+    let ids = format!("{changed} {alone} {crowded} {below} {stated} {above} {listing}");
+    suspend_and_kill(User::Worker, &shell, &ids);
+    shell.run(&format!("sh -ec 'homing resume {ids}; homing suspend {ids}'"));
     shell.write("unseen", "idle early 1; f=$(echo /t?p/input); cat $f >/dev/null; idle unseen 1; cat $f");
     let unseen = shell.submit("--cpus 0 -- bash unseen");
     let early = shell.pid("early");

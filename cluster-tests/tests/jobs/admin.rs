@@ -49,7 +49,7 @@ pub(crate) fn a_job_never_runs_as_another_user_with_the_same_uid(backend: Backen
 pub(crate) fn a_new_cluster_has_the_newest_storage_format(backend: Backend) {
     let session = UserSession::new(backend, 1);
     let status: serde_json::Value = serde_json::from_str(&session.homing_ok("raft status --json")).unwrap();
-    assert_eq!(status["raft"]["storage_format"], 3);
+    assert_eq!(status["raft"]["storage_format"], 4);
 }
 
 /// The first job of a cluster at format 1 is stored without its owner's name.

@@ -72,6 +72,9 @@ pub struct Description {
     /// The owner and mode of each [used path](Description::used_paths). Format 1 has none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) owners: BTreeMap<SavedPath, Ownership>,
+    /// The mapped files with a lock whose holder is unknown. It may have been one of the tree's mappings.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) doubtful_locks: Vec<SavedPath>,
 }
 
 /// The owner, group and mode of a file when it was saved.

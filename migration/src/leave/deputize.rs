@@ -177,7 +177,7 @@ fn release_memory(
 }
 
 /// Returns the parts of `range` that remain without these pages.
-fn parts_without(range: Range<u64>, pages: &BTreeSet<u64>) -> impl Iterator<Item = Range<u64>> {
+pub fn parts_without(range: Range<u64>, pages: &BTreeSet<u64>) -> impl Iterator<Item = Range<u64>> {
     let pages = pages.range(range.clone()).copied();
     let starts = [range.start].into_iter().chain(pages.clone().map(|page| page + PAGE));
     starts.zip(pages.chain([range.end])).map(|(start, end)| start..end).filter(|part| !part.is_empty())

@@ -1,6 +1,7 @@
 //! Stops all threads of a process with ptrace, and resumes them again.
 
 mod stop_point;
+mod timeouts;
 mod transfers;
 
 use std::collections::HashSet;
@@ -13,6 +14,7 @@ use machine::sys::ptrace::SigInfo;
 use machine::sys::wait::Event;
 
 use self::stop_point::wait_for_stop;
+pub use self::timeouts::rest_of_sleep;
 use crate::back::timeouts::{TimedCall, tag_call_with_deadline};
 use crate::leave::waits::Waits;
 use crate::process::call_site::{RecoveryArea, restart_spurious_eintr};
@@ -73,20 +75,35 @@ impl FrozenProcess {
     /// # Errors
     /// Fails if a thread cannot be stopped; all others are then resumed.
     pub fn new(pid: LocalPid, waiter: &Waiter) -> Result<FrozenProcess, FreezeError> {
+        FrozenProcess::freeze(pid, false, waiter)
+    }
+
+    /// Like [`FrozenProcess::new`], also for a process that job control has stopped. That is stopped again when it is
+    /// thawed, unless it has got SIGCONT meanwhile. No call may be injected into it.
+    ///
+    /// # Errors
+    /// As for that function.
+    pub fn even_if_stopped(pid: LocalPid, waiter: &Waiter) -> Result<FrozenProcess, FreezeError> {
+        FrozenProcess::freeze(pid, true, waiter)
+    }
+
+    fn freeze(pid: LocalPid, may_be_stopped: bool, waiter: &Waiter) -> Result<FrozenProcess, FreezeError> {
         let waits = Waits::read(pid);
         if waits.must_not_be_stopped() {
             return Err(FreezeError::InUninterruptibleReceive(pid));
         }
         let mut frozen = FrozenProcess { pid, threads: Vec::new(), blocked_calls: waits };
         let mut stopped = frozen.stop_all_threads(waiter);
+        let is_stopped = matches!(stopped, Err(FreezeError::JobControlStop(..)));
+        if is_stopped && may_be_stopped {
+            stopped = frozen.stop_rest_of_stopped_process(waiter);
+        }
         for thread in &frozen.threads {
             // A thread that has died fails the next step.
             let _ = frozen.blocked_calls.confirm_deadline(pid, &thread.task);
         }
         // A job control stop shortens a transfer natively too.
-        if !matches!(stopped, Err(FreezeError::JobControlStop(..)))
-            && let Err(error) = frozen.undo_short_counts(waiter)
-        {
+        if !is_stopped && let Err(error) = frozen.undo_short_counts(waiter) {
             stopped = Err(FreezeError::ShortCount(pid, error));
         }
         if let Err(error) = stopped {
@@ -132,6 +149,14 @@ impl FrozenProcess {
             std::thread::yield_now();
         }
         Err(FreezeError::ThreadsKeepStarting(pid))
+    }
+
+    /// Continues after a job control stop. A pass ends with that error only if it has attached to another thread.
+    fn stop_rest_of_stopped_process(&mut self, waiter: &Waiter) -> Result<(), FreezeError> {
+        let mut passes =
+            std::iter::repeat_with(|| self.stop_all_threads(waiter)).take(THREAD_LIST_PASSES_MAX);
+        let last = passes.find(|result| !matches!(result, Err(FreezeError::JobControlStop(..))));
+        last.unwrap_or(Err(FreezeError::ThreadsKeepStarting(self.pid)))
     }
 
     /// Lets `inject` make system calls in the leader thread, and then restores that thread. If `inject` fails, the code
@@ -200,7 +225,7 @@ impl FrozenProcess {
                     if let Event::Stop(signal) = event
                         && signal != libc::SIGTRAP
                     {
-                        failure = Some(FreezeError::JobControlStop(self.pid, signal));
+                        failure.get_or_insert(FreezeError::JobControlStop(self.pid, signal));
                     }
                     self.threads.push(FrozenThread { task, signal });
                 }

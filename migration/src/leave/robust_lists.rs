@@ -76,6 +76,13 @@ impl RobustListHead {
         (is_valid && !region.overlaps(pages.clone())).then_some(pages)
     }
 
+    /// Returns the pages that the kernel reads when the thread dies, to release its locks.
+    #[must_use]
+    pub fn pages_read_at_exit(&self, memory: &File) -> Vec<u64> {
+        let addresses = head_bounds(self).into_iter().chain(self.lock_addresses(memory));
+        addresses.map(page_of).collect()
+    }
+
     /// Returns the addresses of the links and futex words that the kernel reads for the locks of this list.
     fn lock_addresses(&self, memory: &File) -> Vec<u64> {
         let next = |entry: &u64| read_words(memory, *entry).ok().map(|[next]| next & !PI_BIT);

@@ -53,7 +53,7 @@ impl Waits {
     }
 
     /// Returns the number of the original call that a thread at `rip` is continuing with `restart_syscall`.
-    fn original_nr(&self, tid: LocalPid, rip: u64) -> Option<u64> {
+    pub(super) fn original_nr(&self, tid: LocalPid, rip: u64) -> Option<u64> {
         self.0.get(&tid).filter(|wait| wait.rip == rip)?.original_nr
     }
 

@@ -155,7 +155,9 @@ impl Vma {
         self.protection & libc::PROT_EXEC.unsigned_abs() != 0
     }
 
-    pub(crate) fn is_writable(&self) -> bool {
+    /// Returns whether the program can write to the mapping.
+    #[must_use]
+    pub fn is_writable(&self) -> bool {
         self.protection & libc::PROT_WRITE.unsigned_abs() != 0
     }
 

@@ -133,8 +133,8 @@ kinds! {
     OtherSettings      AtHome  AtHome  Lost    AtHome  "options of `prctl` and `arch_prctl` that this table lacks, such as `PR_SCHED_CORE`";
     WorkingDirectory   AtHome  AtHome  Carried AtHome  "working directory and umask";
     RootDirectory      AtHome  AtHome  Refused AtHome  "another root directory";
-    Namespaces         AtHome  AtHome  Refused AtHome  "other user, mount, network, IPC, UTS or cgroup namespaces, in any thread";
-    ChildNamespaces    Refused AtHome  Refused Refused "a new PID or time namespace";
+    Namespaces         AtHome  AtHome  Refused AtHome  "other user, mount, IPC, UTS or cgroup namespaces, in any thread";
+    ChildNamespaces    Refused AtHome  Refused Refused "a new network, PID or time namespace";
 
     Groups             AtHome  AtHome  Carried AtHome  "root's groups";
     MixedIds           AtHome  AtHome  Refused AtHome  "several user or group IDs";

@@ -248,7 +248,7 @@ pub enum Verb {
     Kill(KillArgs),
     /// Keep a job's waiting tasks from starting
     Hold(JobListArgs),
-    /// Hold a job, and save its running tasks at their homes, which frees their cores and memory
+    /// Hold a job, freeze its running tasks, and save them at their homes, which frees their cores and memory
     Suspend(JobListArgs),
     /// Let a held or suspended job continue
     Resume(JobListArgs),

@@ -91,6 +91,9 @@ impl Command {
         // There is no wildcard, so that a new command does not compile without a format.
         match self {
             Command::RaiseFormat(raise) => raise.format.max(StorageFormat::V2),
+            Command::Queue(Suspended { suspension, .. }) if !is_default(&suspension.kept) => {
+                StorageFormat::V4
+            }
             Command::Queue(Configure(changes)) => queue::SettingChange::required_format(changes),
             Command::Queue(
                 UsedStoredScript { .. }
@@ -130,7 +133,7 @@ impl JobSpec {
     }
 }
 
-/// Returns whether to omit a field of format 3. Release 0.2.0 rejects a snapshot with a field that it does not know.
+/// Returns whether to omit a field of format 3 or later. Release 0.2.0 rejects a snapshot with a field that it does not know.
 #[must_use]
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()

@@ -143,7 +143,7 @@ impl ClusterHandle {
         if self.format() < StorageFormat::NEWEST {
             self.require_format(command.required_format()).await?;
             if matches!(command, Command::Queue(queue::Command::Submit(_))) {
-                for format in [StorageFormat::V2, StorageFormat::V3] {
+                for format in [StorageFormat::V2, StorageFormat::V3, StorageFormat::V4] {
                     match self.require_format(format).await {
                         Ok(()) => {}
                         Err(ProposeError::Refused(_)) => break,

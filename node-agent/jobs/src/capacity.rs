@@ -11,6 +11,7 @@ mod cores;
 mod devices;
 mod memory;
 mod reach;
+mod suspended;
 mod wait_reason;
 
 use cores::cores_together;
@@ -19,6 +20,7 @@ pub(crate) use memory::{GuestCharge, choose_guest, subtract_at_guest};
 pub use memory::{Place, TaskMemory, find_place, find_task_place};
 use reach::Reach;
 pub(crate) use reach::cpu_baseline;
+pub use suspended::{SuspendedAt, subtract_suspended_tasks};
 pub use wait_reason::WaitReason;
 
 /// A node's resources, as last reported.

@@ -33,6 +33,7 @@ use spawn::WaitingChild;
 
 mod attempt;
 mod copy;
+mod kept;
 mod link;
 mod pool;
 mod resume;

@@ -30,7 +30,7 @@ mod claim;
 mod suspension;
 
 pub use claim::ClaimRequest;
-pub use suspension::SuspensionReport;
+pub use suspension::{SuspensionReport, kill_kept_processes, wake_parent};
 
 /// Brings one attempt of a task into the state that the job queue wants: claims, starts or stops it, or reports its
 /// result.
@@ -155,6 +155,9 @@ impl AttemptReconciler {
                 _ => None,
             };
             match (next_action(desired, state.phase(self.reported_suspensions())), program) {
+                (AttemptAction::Start, _) if self.record.keeps_processes() => {
+                    return self.resume_kept_processes(state).await.map(|()| None);
+                }
                 (AttemptAction::Start, _) => {
                     self.pass_devices().await?;
                     self.pass_guest_reservation().await?;
@@ -375,7 +378,7 @@ impl AttemptReconciler {
         let (started, lock) = match state {
             RecordState::Suspended(suspended, lock) => {
                 status = suspended.ended(status.end);
-                (None, lock)
+                (self.record.kept_program(), lock)
             }
             RecordState::NoParent(started, lock) => (started, lock),
             RecordState::Interrupted(lock) | RecordState::Prefetched(lock) => (None, lock),

@@ -13,12 +13,15 @@
 //! | `unwanted` | the agent, before it kills the program | a request to kill all processes; empty, or the result to record |
 //! | `time-limit` | the agent, if the job is changed | the new time limit |
 //! | `suspend` | the agent | a request to suspend the program, with its cause |
+//! | `suspend-keeps` | the agent, before that request | whether the processes are kept, and whether they must be saved |
+//! | `resume` | the agent | the number of the suspension that the parent of kept processes is to end |
+//! | `time-counts` | the agent | nothing; the time limit runs on during the suspension |
 //! | `not-suspended` | the parent | why it has refused that request |
-//! | `checkpoint` | the parent | the saved program; its mode tells whether its temporary files are final or outdated |
+//! | `checkpoint` | the parent | the saved program, or only its memory; it is locked while the processes are kept, and its mode holds marks |
 //! | `temporary-files` | the agent, after a reboot | the checkpoint's [temporary files](super::temporary_files) at the end of the last boot |
 //! | `temporary-files.latest` | a shutdown | their state in this boot, written as `.next` |
 //! | `temporary-files.existed` | the agent, after a reboot | the entries that it has created or found, so that they are not created twice |
-//! | `suspended` | the parent, while the checkpoint is valid | the times and usage so far |
+//! | `suspended` | the parent, while the program does not run | the times and usage so far |
 //! | `status` | the parent; the agent for a dead parent | the result |
 //! | `stdout.N`, `stderr.N` | the parent | [output](super::output) |
 //! | `stdout.turns`, `stderr.turns` | the parent | the [order](super::output) of the two streams |
@@ -44,6 +47,7 @@ use std::path::{Path, PathBuf};
 
 use cluster::queue::{AttemptEnd, OsBytes, TaskId};
 use machine::procfs;
+use machine::units::to_usize;
 use rustix::fs::FlockOperation;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -60,7 +64,7 @@ mod suspension;
 mod updates;
 
 pub use started::StartedProcess;
-pub use suspension::SuspendedAttempt;
+pub use suspension::{Keeping, SuspendedAttempt};
 pub(crate) use updates::Mark;
 
 /// A task record: the directory at a task's home that holds the state and output of one attempt.
@@ -106,7 +110,7 @@ pub enum RecordState {
     /// No parent process supervises the attempt, and none can start while this lock is held. Includes the program's
     /// identity if one was started.
     NoParent(Option<StartedProcess>, RecordLock),
-    /// The attempt is saved in a checkpoint. Only the holder of this lock can have it resumed.
+    /// The attempt is saved in a checkpoint, or its processes are kept frozen, or both. Only the holder of this lock can have it resumed.
     Suspended(SuspendedAttempt, RecordLock),
     /// The attempt was prefetched and has not been started. Only the holder of this lock can have it started.
     Prefetched(RecordLock),
@@ -169,7 +173,8 @@ impl TaskRecord {
     }
 
     /// Returns the attempt number, or `None` for an incompletely written record.
-    pub(crate) fn attempt(&self) -> Option<u32> {
+    #[must_use]
+    pub fn attempt(&self) -> Option<u32> {
         self.dir.extension()?.to_str()?.parse().ok()
     }
 
@@ -291,7 +296,7 @@ impl TaskRecord {
         if let Some(status) = self.status()? {
             return Ok(RecordState::Ended(status));
         }
-        if let Some(suspended) = self.suspended()? {
+        if let Some(suspended) = self.suspended()?.filter(|it| it.is_saved() || self.keeps_processes()) {
             return Ok(RecordState::Suspended(suspended, lock));
         }
         if let Some(started) = self.read_started_process()? {
@@ -333,7 +338,7 @@ impl TaskRecord {
                 && matches!(self.read_started_process(), Ok(Some(started)) if tree::has_processes(&started))
         };
         let has_parent = matches!(self.lock(), Ok(None));
-        !has_parent && !has_leftovers()
+        !has_parent && !self.keeps_processes() && !has_leftovers()
     }
 
     /// Reads the record's `launch` file, which describes the program to start.
@@ -490,9 +495,10 @@ impl TaskRecord {
     /// Writes the temporary file of `name`, and returns its path.
     fn write_temporary<T: Serialize>(&self, name: &str, value: &T) -> io::Result<PathBuf> {
         let mut text = serde_json::to_vec(value)?;
-        text.resize(text.len().max(PREALLOCATED_BYTES), b' ');
         let new = self.dir.join(name).with_extension(TEMP_EXTENSION);
         let mut file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&new)?;
+        // The file may have held a longer text.
+        text.resize(text.len().max(PREALLOCATED_BYTES).max(to_usize(file.metadata()?.len())), b' ');
         file.write_all(&text).map(|()| new)
     }
 }

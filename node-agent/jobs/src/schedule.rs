@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cluster::StorageFormat;
+use cluster::format::is_default;
 use cluster::queue::{CapKind, Job, JobSpec, MemoryPlace, Queue, QueueOrder, TaskId, TaskState, UserLoad};
 use transport::NodeId;
 
@@ -26,7 +27,7 @@ use order::{Candidate, Line};
 pub struct Snapshot<'a> {
     /// The replicated queue.
     pub queue: &'a Queue,
-    /// The capacity of each node, with no task subtracted.
+    /// The capacity of each node, with only the [suspended tasks](capacity::subtract_suspended_tasks) subtracted.
     pub idle_nodes: Vec<NodeCapacity>,
     /// The node that makes the plan.
     pub me: NodeId,
@@ -147,7 +148,8 @@ impl<'a> Snapshot<'a> {
         self.loads_of(&self.active_tasks())
     }
 
-    /// Sums the tasks of each user. A task counts with the greater of its reserved and its busy cores.
+    /// Sums the tasks of each user. A task counts with the greater of its reserved and its busy cores. Suspended tasks
+    /// count with what they keep.
     fn loads_of(&self, tasks: &[ActiveTask<'_>]) -> BTreeMap<u32, UserLoad> {
         let mut loads: BTreeMap<u32, UserLoad> = BTreeMap::new();
         for ActiveTask { id, job, .. } in tasks {
@@ -156,6 +158,14 @@ impl<'a> Snapshot<'a> {
                 self.busy_cores.get(id).map_or(0, |busy| busy.saturating_sub(job.spec.cpus.max(1)));
             *load = load.with_task(&job.spec);
             load.cpus = load.cpus.saturating_add(unreserved.into());
+        }
+        for (id, job, suspension) in self.queue.suspended_tasks().filter(|(.., it)| !is_default(&it.kept)) {
+            if tasks.iter().all(|task| task.id != id) {
+                let load = loads.entry(job.owner.uid).or_default();
+                load.gpus = load.gpus.saturating_add(job.spec.gpu_count().into());
+                load.memory_bytes =
+                    load.memory_bytes.saturating_add(suspension.kept.reserved_bytes(&job.spec));
+            }
         }
         loads
     }
@@ -276,7 +286,9 @@ impl<'a> Pass<'_, 'a> {
     /// Reserves capacity for a task and returns its place, if it may start.
     fn admit(&mut self, candidate: &Candidate<'a>) -> Result<Place, Delay> {
         let job: &'a Job = candidate.job;
-        let (queue, spec, uid) = (self.snapshot.queue, &job.spec, job.owner.uid);
+        let remaining = candidate.suspended_at.map(|suspended| suspended.remaining_needs(&job.spec));
+        let (queue, spec, uid) =
+            (self.snapshot.queue, remaining.as_ref().unwrap_or(&job.spec), job.owner.uid);
         if let Some((kind, cap)) = queue.settings().exceeded_cap(uid, candidate.load, spec) {
             return Err(Delay::Cap(kind, cap));
         }

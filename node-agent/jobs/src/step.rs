@@ -12,8 +12,9 @@
 //! 3. A result is recorded before it is reported. So the same result is reported again until the queue has it.
 //! 4. A [prefetched](crate::prefetch) task is started only by passing on a lock that the agent has held since before
 //!    the claim. So if its lock is free and it has not started, it never will under this claim, and can be given back.
-//! 5. A record says "suspended", durably, only from the death of all processes until just before they run again. So a
-//!    checkpoint is restored at most once, and never beside its original.
+//! 5. A record says "suspended", durably, only from when all processes are dead, or frozen and bound to die with their
+//!    helper, until just before they run again. A checkpoint is restored only once that helper has gone. So it is
+//!    restored at most once, and never beside its original.
 
 use cluster::queue::{AttemptEnd, Task, TaskState};
 
@@ -27,6 +28,8 @@ pub enum DesiredState {
     },
     /// The attempt was cancelled or requeued.
     Cancelled,
+    /// The attempt is suspended, and only its end is to be reported.
+    Suspended,
 }
 
 /// The phase of an attempt according to its task record.
@@ -44,7 +47,7 @@ pub enum RecordPhase {
     Running,
     /// The job's parent has died after it started the program, or may have started it before a reboot.
     ParentDied,
-    /// The attempt is saved in a checkpoint, and has no process.
+    /// The attempt is saved in a checkpoint, or its processes are frozen.
     Suspended {
         /// Whether the queue knows of this suspension, so that the task has been claimed again since.
         is_reported: bool,
@@ -56,7 +59,7 @@ pub enum RecordPhase {
 /// The next action for an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AttemptAction {
-    /// Start the job's parent process, which starts or resumes the program.
+    /// Have a parent process start or resume the program.
     Start,
     /// Give the task back to the job queue.
     Unclaim,
@@ -114,6 +117,7 @@ pub fn next_action(desired: DesiredState, phase: RecordPhase) -> AttemptAction {
             AttemptAction::ReportStart
         }
         (DesiredState::Running { is_pid_reported: true }, RecordPhase::Running)
+        | (DesiredState::Suspended, _)
         | (_, RecordPhase::Starting) => AttemptAction::Wait,
     }
 }

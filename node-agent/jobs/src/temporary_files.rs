@@ -24,7 +24,7 @@ mod boot;
 mod programs;
 mod shutdown;
 
-/// A task whose checkpoint is all that exists of its program.
+/// A suspended task that has a checkpoint.
 #[derive(Clone, Debug)]
 struct Suspended {
     record: TaskRecord,
@@ -37,7 +37,8 @@ struct Suspended {
 impl Suspended {
     fn of(record: TaskRecord) -> Option<Suspended> {
         let ((uid, _), suspended) = (record.checkpoint_usage()?, record.suspended().ok()??);
-        Some(Suspended { record, uid, number: suspended.number, unix_ms: suspended.usage.ended_unix_ms })
+        let (number, unix_ms) = (suspended.number, suspended.usage.ended_unix_ms);
+        suspended.is_saved().then_some(Suspended { record, uid, number, unix_ms })
     }
 }
 

@@ -2,6 +2,7 @@
 
 use cluster::queue::AttemptUsage;
 use machine::clock::unix_ms;
+use machine::procfs::{Process, TICKS_PER_S};
 use machine::sys::wait::ReapedChild;
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +27,12 @@ pub(crate) struct ReapedUsage {
 }
 
 impl ReapedUsage {
+    /// Adds the CPU time of processes that still exist.
+    pub(crate) fn with_unreaped(self, processes: &[Process]) -> ReapedUsage {
+        let ticks: u64 = processes.iter().map(|process| process.cpu_ticks + process.children_cpu_ticks).sum();
+        ReapedUsage { cpu_us: self.cpu_us.saturating_add(ticks * (1_000_000 / TICKS_PER_S)), ..self }
+    }
+
     /// Counts another process.
     pub(crate) fn include(&mut self, child: &ReapedChild) {
         self.cpu_us = self.cpu_us.saturating_add(child.cpu_us);

@@ -20,7 +20,7 @@ fn the_first_job_raises_the_storage_format_on_all_nodes() {
 
     let submitted = bravo.homing(&["submit", "--", "true"]);
     assert!(submitted.status.success(), "{submitted:?}");
-    assert_eq!([&alpha, &bravo].map(storage_format), [Some(3); 2]);
+    assert_eq!([&alpha, &bravo].map(storage_format), [Some(4); 2]);
     assert!(bravo.homing(&["wait", "1"]).status.success(), "{}", bravo.log());
 
     alpha.kill();
@@ -28,6 +28,6 @@ fn the_first_job_raises_the_storage_format_on_all_nodes() {
     let (addr, token) = parse_join_line(&alpha.homing(&["token", "create", "--role", "server"]));
     assert!(charlie.join(&addr, &token).status.success());
     charlie.start(&[]);
-    assert!(eventually(|| storage_format(&charlie) == Some(3)), "{}", charlie.log());
+    assert!(eventually(|| storage_format(&charlie) == Some(4)), "{}", charlie.log());
     assert_eq!(charlie.json(&["jobs", "--all", "--json"])["jobs"][0]["state"], "done");
 }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 1 | bincode, in which [added](super::added) fields take no bytes |
 //! | 2 | a marker, the number of the format, and the [extensible] encoding |
-//! | 3 | the same, with further fields, which are omitted while they have their defaults |
+//! | 3, 4 | the same, with further fields, which are omitted while they have their defaults |
 //!
 //! A reader recognises the format by the marker, and refuses one that is newer than it knows, because it would drop
 //! that format's fields.
@@ -30,11 +30,13 @@ pub enum StorageFormat {
     V2,
     /// Adds the stored scripts of jobs.
     V3,
+    /// Adds suspended tasks that are not saved, or that keep memory and devices.
+    V4,
 }
 
 impl StorageFormat {
     /// The newest format that this build reads and writes.
-    pub const NEWEST: StorageFormat = StorageFormat::V3;
+    pub const NEWEST: StorageFormat = StorageFormat::V4;
 
     /// Returns the number by which the format is known to users and peers.
     #[must_use]
@@ -144,6 +146,7 @@ fn split_marker(bytes: &[u8]) -> Result<(StorageFormat, &[u8]), WireError> {
         None => Ok((StorageFormat::V1, bytes)),
         Some([2, content @ ..]) => Ok((StorageFormat::V2, content)),
         Some([3, content @ ..]) => Ok((StorageFormat::V3, content)),
+        Some([4, content @ ..]) => Ok((StorageFormat::V4, content)),
         Some(rest) => Err(WireError::UnknownFormat(rest.first().copied().unwrap_or_default())),
     }
 }
@@ -192,7 +195,7 @@ mod tests {
 
     #[test]
     fn data_without_a_later_field_opens_in_every_format() {
-        for format in [StorageFormat::V1, StorageFormat::V2, StorageFormat::V3] {
+        for format in [StorageFormat::V1, StorageFormat::V2, StorageFormat::V3, StorageFormat::V4] {
             let bytes = encode(&Old { job: 7 }, format).unwrap();
             assert_eq!(StorageFormat::of_encoded(&bytes).unwrap(), format);
             assert_eq!(decode::<New>(&bytes).unwrap(), New { job: 7, gpus: vec![] });
@@ -204,9 +207,9 @@ mod tests {
     fn a_reader_refuses_a_newer_format() {
         assert!(wire::decode::<u64>(&MARKER[..1]).is_err());
         assert!(wire::decode::<([u8; 16], u64)>(MARKER).is_err());
-        let newer = [MARKER, &[4, 0x91, 7]].concat();
-        assert!(matches!(decode::<Old>(&newer), Err(WireError::UnknownFormat(4))));
-        assert!(matches!(decode_large::<Old>(&newer), Err(WireError::UnknownFormat(4))));
+        let newer = [MARKER, &[5, 0x91, 7]].concat();
+        assert!(matches!(decode::<Old>(&newer), Err(WireError::UnknownFormat(5))));
+        assert!(matches!(decode_large::<Old>(&newer), Err(WireError::UnknownFormat(5))));
         assert!(decode::<Old>(MARKER).is_err());
     }
 

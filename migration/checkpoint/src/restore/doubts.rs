@@ -57,6 +57,8 @@ pub(super) enum Obstacle {
     Recreated,
     #[error("the program held its lock; another may have taken that since, and changed what it protects")]
     Unlocked,
+    #[error("the program's mapping of it may have held a lock, which it cannot take again")]
+    LockOfMapping,
 }
 
 impl From<Obstacle> for io::Error {
@@ -89,13 +91,15 @@ pub(super) fn check(
     // A receipt for any entry must not cover those that a mount hid when it was given.
     let hidden = lacking.iter().filter(|(_, obstacle)| *obstacle == Obstacle::Hidden);
     let any_name: String = hidden.map(|(path, _)| format!("\0{path}")).collect();
-    // Consent to one obstacle covers neither another user's file in that place, nor a later deletion. A mount hides the others.
+    // Consent to one obstacle covers neither another user's file in that place, nor a later deletion, nor its lock. A mount hides the others.
     for (class, only) in (0..).zip([
         None,
         Some(Obstacle::Foreign),
         Some(Obstacle::Deleted),
         Some(Obstacle::Recreated),
         Some(Obstacle::Hidden),
+        Some(Obstacle::Unlocked),
+        Some(Obstacle::LockOfMapping),
     ]) {
         let word = |name: &[u8]| format!("{:08x}", XxHash3_64::oneshot_with_seed(boot ^ class, name) >> 32);
         let is_reported = |word: &String| earlier.contains(&word.as_str());

@@ -185,6 +185,7 @@ impl<'a> Restorer<'a> {
         lacking.extend(shifted.map(|path| (path.clone(), Obstacle::OtherPositions)));
         let locked = files.iter().flat_map(|_| tree.locked_files());
         lacking.extend(locked.map(|path| (path.clone(), Obstacle::Unlocked)));
+        lacking.extend(tree.doubtful_locks.iter().map(|path| (path.clone(), Obstacle::LockOfMapping)));
         doubts::check(lacking, guessed, |lacking| temporary::copy_deleted(tree, lacking))?;
         temporary::claim(tree);
         Ok(Restorer { checkpoint, files: files? })

@@ -15,6 +15,7 @@ use migration::arrive::restorer::ProcessRestorer;
 use migration::arrive::stub::{BuildError, wait_for_interrupt_stop};
 use migration::back::return_home::unmap_reserved_region;
 use migration::cpu::linker;
+use migration::leave::freeze::rest_of_sleep;
 use migration::process::memory::{open_memory, read_words};
 use migration::process::remote::Injector;
 use migration::process::reserved_region::ReservedRegion;
@@ -172,16 +173,11 @@ fn continue_sleep(
     restorer: &mut ProcessRestorer<'_>,
     thread: &ThreadImage,
 ) -> Result<ThreadImage, RestoreError> {
-    let (mut thread, mut args) = (thread.clone(), thread.registers.arguments());
-    let nr = thread.registers.orig_rax.cast_signed();
-    let request = match nr {
-        libc::SYS_nanosleep => 0,
-        libc::SYS_clock_nanosleep => 2,
-        _ => return Ok(thread),
-    };
-    if thread.remaining_timeout == RemainingTimeout::InRestartBlock && args[request + 1] != 0 {
-        args[request] = args[request + 1];
-        thread.registers.rax = restorer.remote.call_interrupted(nr, args)?.cast_unsigned();
+    let (mut thread, nr) = (thread.clone(), thread.registers.orig_rax);
+    if thread.remaining_timeout == RemainingTimeout::InRestartBlock
+        && let Some(args) = rest_of_sleep(nr, thread.registers.arguments())
+    {
+        thread.registers.rax = restorer.remote.call_interrupted(nr.cast_signed(), args)?.cast_unsigned();
     }
     Ok(thread)
 }

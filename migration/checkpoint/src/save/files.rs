@@ -8,6 +8,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{DirEntryExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use itertools::Itertools;
 use machine::pid::LocalPid;
 use machine::procfs::{self, FdInfo, MapLine, MountLine};
 use machine::user_files::PathFd;
@@ -150,6 +151,14 @@ impl<'a> FileTable<'a> {
         })
     }
 
+    /// Iterates over the indices of the anonymous shared memory that the tree can write. Unlike a memfd or a deleted file,
+    /// it has no descriptor that another process could hold.
+    pub(super) fn anonymous_memory(&self) -> impl Iterator<Item = usize> {
+        self.entries
+            .iter()
+            .positions(|entry| entry.link_text == Path::new(ANONYMOUS_NAME) && entry.is_mutable())
+    }
+
     pub(super) fn add_executable(&mut self, pid: LocalPid) -> Result<usize, SaveError> {
         let added = self.add(
             Path::new(&format!("/proc/{pid}/exe")),
@@ -222,6 +231,10 @@ impl Entry {
         is_jvm_perf_data(&self.link_text.to_string_lossy())
     }
 
+    fn is_mutable(&self) -> bool {
+        self.writes != Writes::Never && !self.is_jvm_perf_data()
+    }
+
     /// Checks that no process outside the tree works on its shared memory. A restore would find that changed.
     fn check_shared(&self, outsiders: &Outsiders) -> Result<(), SaveError> {
         let Some(inode) = self.shared.filter(|_| !self.is_jvm_perf_data()) else { return Ok(()) };
@@ -243,7 +256,6 @@ impl Entry {
         if fstatfs(file)?.f_type == libc::HUGETLBFS_MAGIC {
             return Err(SaveError::obstacle(format!("it uses {name}, which consists of huge pages")));
         }
-        let is_mutable = self.writes != Writes::Never && !self.is_jvm_perf_data();
         let user = || {
             let inode = (
                 listed_device(file).unwrap_or([major(self.metadata.dev()), minor(self.metadata.dev())]),
@@ -254,7 +266,7 @@ impl Entry {
         };
         let is_followed = self.writes == Writes::Never && self.mapped.is_none();
         let writer = || is_followed.then(|| outsiders.writer_of(&self.link_text, &self.metadata)).flatten();
-        match is_mutable.then(user).flatten().or_else(writer) {
+        match self.is_mutable().then(user).flatten().or_else(writer) {
             Some(other) => Err(SaveError::obstacle(format!("it shares {name} with {other}"))),
             None => Ok(()),
         }
@@ -291,7 +303,7 @@ fn find_path(root: &PathFd, link_text: &Path, metadata: &Metadata) -> Result<Opt
     let name = link_text.file_name().unwrap_or_default().as_bytes();
     let is_deleted = metadata.nlink() == 0 || name.starts_with(NFS_DELETED_PREFIX);
     // The memory of a shared anonymous mapping has a link count, but no directory.
-    let is_anonymous = link_text == Path::new("/dev/zero (deleted)");
+    let is_anonymous = link_text == Path::new(ANONYMOUS_NAME);
     if metadata.is_file() && (is_deleted || is_anonymous || is_jvm_perf_data(&link_text.to_string_lossy())) {
         return Ok(None);
     }
@@ -322,6 +334,8 @@ fn without_deleted_suffix(link_text: &Path) -> PathBuf {
     let text = link_text.as_os_str().as_bytes();
     std::ffi::OsString::from_vec(text.strip_suffix(b" (deleted)").unwrap_or(text).to_vec()).into()
 }
+
+const ANONYMOUS_NAME: &str = "/dev/zero (deleted)";
 
 /// How the names start under which NFS keeps a deleted file until it is closed.
 const NFS_DELETED_PREFIX: &[u8] = b".nfs";

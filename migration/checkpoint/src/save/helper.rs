@@ -24,14 +24,16 @@ use nix::sys::signal::{SigSet, Signal};
 use rustix::thread::CapabilitySet;
 
 use super::inspect::{Inspection, inspect};
+use super::kept::Keeper;
+use super::release::Content;
 use super::tcp::KilledConnections;
 use super::temporary::{Candidates, later, update};
 use super::tree::{self, FrozenTree};
-use super::{Order, Proceed, Report, SaveError, Summary, channels, disks};
+use super::{Order, Proceed, Report, SaveError, Saves, Summary, channels, disks};
 use crate::TEMPORARY_DIRECTORIES;
 use crate::caller::Mounts;
-use crate::content::{self, BLOCK_BYTES, ContentIndex};
-use crate::description::Object;
+use crate::content::{self, BLOCK_BYTES, ContentIndex, Stores};
+use crate::description::{Area, Description, Object};
 use crate::file::{self, CONTENT_OFFSET, CheckpointFile};
 use crate::link::Link;
 use crate::restore::{create_temporary_files, keep_from_cleaners, may_be_cleaned};
@@ -75,7 +77,12 @@ pub fn serve(
     let file = File::from(file.filter(|_| order.job.is_some() == is_job).ok_or(io::ErrorKind::InvalidInput)?);
     let mut late_calls = Vec::new();
     let report = match carry_out(link, &order, &file, user, mounts, agent, &mut late_calls) {
-        Ok(()) => Report::Done,
+        Ok(None) => Report::Done,
+        Ok(Some(keeper)) => {
+            // If the client has gone, the keeper finds that out too, and kills the tree.
+            let _ = link.send(&Report::Done, None);
+            return keeper.serve(link, &file);
+        }
         Err(SaveError::Obstacles(why)) => Report::Failed { is_refusal: true, why: first_reasons(why) },
         Err(error) => {
             let is_refusal =
@@ -177,6 +184,7 @@ fn first_reasons(mut reasons: Vec<String>) -> Vec<String> {
     reasons
 }
 
+/// Returns the tree if it is to be kept.
 fn carry_out(
     link: &Link,
     order: &Order,
@@ -185,53 +193,74 @@ fn carry_out(
     mounts: &Mounts,
     agent: &dyn Agent,
     late_calls: &mut Vec<TimedCall>,
-) -> Result<(), SaveError> {
+) -> Result<Option<Keeper>, SaveError> {
     let is_for_owner = order.job.is_none() && caller.uid == 0;
     let user = if is_for_owner { Credentials::of_process(order.program)? } else { caller.clone() };
     if order.expected.is_some_and(|expected| expected.uid != user.uid) {
         return Err(SaveError::Refused("it runs as another user".into()));
     }
-    act_as(&user)?;
+    act_as(&user, order.saves())?;
     let (waiter, mut tree) = (Waiter::new()?, FrozenTree::default());
     let mut thaw = |tree: &mut FrozenTree| {
         let new: Vec<TimedCall> = tree.thaw().into_iter().filter(|call| !late_calls.contains(call)).collect();
         late_calls.extend(new);
     };
     let mut try_freeze = |tree: &mut FrozenTree| {
-        let inspected =
-            tree.freeze(order, &user, &waiter).and_then(|()| inspect(tree, order, &user, mounts, &waiter));
-        inspected.inspect_err(|_| thaw(tree))
+        let selected = tree.freeze(order, &user, &waiter).and_then(|()| match order.saves() {
+            Saves::Everything => {
+                Ok(Selection::Checkpoint(Box::new(inspect(tree, order, &user, mounts, &waiter)?)))
+            }
+            Saves::Memory => Content::of_private_memory(tree).map(Selection::Memory),
+            Saves::Nothing => Ok(Selection::Memory(Content::default())),
+        });
+        selected.inspect_err(|_| thaw(tree))
     };
-    let mut inspection = when_possible(link, order, &user, agent, || try_freeze(&mut tree))?;
-    // Once it is thawed, the program may exit.
-    let mount_table = procfs::mount_table(order.program);
-    let written = write(link, file, &mut inspection, order, mounts, agent);
-    if !order.stops {
-        thaw(&mut tree);
-    }
-    let connections = KilledConnections::hold(&tree, &inspection.description);
-    written
-        .and_then(|bytes| Ok(disks::sync_local(&mount_table?, mounts).map(|()| bytes)?))
-        .and_then(|bytes| commit(link, file, inspection, bytes, &tree))
-        .inspect_err(|_| thaw(&mut tree))?;
-    tree.kill(&waiter).map(|()| connections.reset())
+    let (content, saved) = match when_possible(link, order, &user, agent, || try_freeze(&mut tree))? {
+        Selection::Memory(mut content) => {
+            write_memory(link, file, &mut content, order).inspect_err(|_| thaw(&mut tree))?;
+            (content, None)
+        }
+        Selection::Checkpoint(mut inspection) => {
+            // Once it is thawed, the program may exit.
+            let mount_table = procfs::mount_table(order.program);
+            let written = write(link, file, &mut inspection, order, mounts, agent);
+            if !order.stops {
+                thaw(&mut tree);
+            }
+            written
+                .and_then(|bytes| Ok(disks::sync_local(&mount_table?, mounts).map(|()| bytes)?))
+                .and_then(|bytes| commit(link, file, &inspection, bytes, order, &tree))
+                .inspect_err(|_| thaw(&mut tree))?;
+            if order.keeps().is_none() {
+                let connections = KilledConnections::hold(&tree, &inspection.description);
+                return tree.kill(&waiter).map(|()| connections.reset()).map(|()| None);
+            }
+            let (content, description) = inspection.into_parts();
+            (content, Some(description))
+        }
+    };
+    tree.set_dies_with_helper(true)?;
+    Ok(Some(Keeper { tree, content, saved, waiter }))
+}
+
+/// What is to be written of a frozen tree.
+enum Selection {
+    Checkpoint(Box<Inspection>),
+    Memory(Content),
 }
 
 /// Syncs the file and the tree's outputs, and has the client give the file its name.
 fn commit(
     link: &Link,
     file: &File,
-    inspection: Inspection,
+    Inspection { description, outputs, .. }: &Inspection,
     bytes: u64,
+    order: &Order,
     tree: &FrozenTree,
 ) -> Result<(), SaveError> {
-    let Inspection { description, outputs, .. } = inspection;
     outputs.iter().chain([file]).try_for_each(File::sync_all).map_err(SaveError::Write)?;
-    if tree.has_new_signal() {
-        return Err(SaveError::Refused("it has received a signal while it was being saved".into()));
-    }
-    if let Some(name) = channels::find_new_input(tree, &description)? {
-        return Err(SaveError::Refused(format!("another program has used {name} while it was being saved")));
+    if order.keeps().is_none() {
+        check_undisturbed(tree, description)?;
     }
     let is_replaced =
         |number| description.open_files.iter().any(|open| open.object == Object::Stream(number));
@@ -242,13 +271,29 @@ fn commit(
         needs_input: description.needs_input,
         lacks_temporary_files: description.unsaved_temporary_files().next().is_some(),
     };
-    link.send(&Report::Saved(summary), None)?;
+    ask(link, &Report::Saved(summary))
+}
+
+/// Checks that killing the tree loses nothing that it has received since it was frozen.
+fn check_undisturbed(tree: &FrozenTree, description: &Description) -> Result<(), SaveError> {
+    if tree.has_new_signal() {
+        return Err(SaveError::Refused("it has received a signal while it was being saved".into()));
+    }
+    if let Some(name) = channels::find_new_input(tree, description)? {
+        return Err(SaveError::Refused(format!("another program has used {name} while it was being saved")));
+    }
+    Ok(())
+}
+
+/// Sends a report, and waits for the client's permission to go on.
+fn ask(link: &Link, report: &Report) -> Result<(), SaveError> {
+    link.send(report, None)?;
     Ok(link.receive::<Proceed>().map(drop)?)
 }
 
-fn act_as(user: &Credentials) -> Result<(), SaveError> {
+fn act_as(user: &Credentials, saves: Saves) -> Result<(), SaveError> {
     let scope = procfs::read_text("/proc/sys/kernel/yama/ptrace_scope").unwrap_or_default();
-    if user.uid != 0 && scope.trim().parse().is_ok_and(|scope: u8| scope > 1) {
+    if saves == Saves::Everything && user.uid != 0 && scope.trim().parse().is_ok_and(|scope: u8| scope > 1) {
         let why =
             "its user may not trace processes, as a restore must; see the sysctl kernel.yama.ptrace_scope";
         return Err(SaveError::Refused(why.into()));
@@ -267,15 +312,16 @@ fn act_as(user: &Credentials) -> Result<(), SaveError> {
 }
 
 /// Brings the tree home, and calls `freeze` until it finds an instant without obstacles. Many last only for a moment.
-fn when_possible(
+fn when_possible<T>(
     link: &Link,
     order: &Order,
     user: &Credentials,
     agent: &dyn Agent,
-    mut freeze: impl FnMut() -> Result<Inspection, SaveError>,
-) -> Result<Inspection, SaveError> {
+    mut freeze: impl FnMut() -> Result<T, SaveError>,
+) -> Result<T, SaveError> {
+    let timeout = if order.saves() == Saves::Everything { OBSTACLE_TIMEOUT } else { FALLBACK_TIMEOUT };
     let (started_at, mut pause) = (Instant::now(), RETRY_PAUSE_MIN);
-    let mut deadline = started_at + OBSTACLE_TIMEOUT;
+    let mut deadline = started_at + timeout;
     loop {
         let (pids, asked_at) = (tree::list_own(order, user)?, Instant::now());
         let tried = match agent.bring_home(&pids) {
@@ -285,10 +331,8 @@ fn when_possible(
                 freeze()
             }
             Ok(Whereabouts::Coming) => {
-                (deadline, pause) = (
-                    started_at + HOMECOMING_TIMEOUT.min(started_at.elapsed() + OBSTACLE_TIMEOUT),
-                    RETRY_PAUSE_MIN,
-                );
+                (deadline, pause) =
+                    (started_at + HOMECOMING_TIMEOUT.min(started_at.elapsed() + timeout), RETRY_PAUSE_MIN);
                 Err(SaveError::obstacle("its processes have not all come home in time"))
             }
             Err(reason) => Err(SaveError::obstacle(reason)),
@@ -314,7 +358,43 @@ fn write(
     agent: &dyn Agent,
 ) -> Result<u64, SaveError> {
     let Inspection { description, stores, history, .. } = inspection;
-    let (content_bytes, needed) = (description.content_bytes(), description.memory_bytes());
+    let content_bytes = description.content_bytes();
+    check_memory(description.memory_bytes(), order)?;
+    ask(link, &Report::Reserve(CONTENT_OFFSET + content_bytes))?;
+    let temporary = Candidates::list(&mounts.root);
+    description.digests =
+        write_content(link, file, &description.areas, stores, |block| temporary.search(block))?;
+    let recorded = agent.temporary_use(order.program, description.origin.started_unix_ms);
+    temporary.describe(description, &recorded, *history);
+    let precedes_reboot = order.job.as_ref().is_some_and(|job| job.precedes_reboot);
+    if let Some(obstacle) = description.obstacle_to_reboot().filter(|_| precedes_reboot) {
+        return Err(SaveError::Refused(obstacle));
+    }
+    let too_large = || {
+        SaveError::Refused("it has too many separate ranges of memory, or too many pending signals".into())
+    };
+    let encoded = file::encode(description).ok_or_else(too_large)?;
+    let bytes = CONTENT_OFFSET + content_bytes + encoded.len() as u64;
+    ask(link, &Report::Reserve(bytes))?;
+    file::finish(file, content_bytes, &encoded).map_err(SaveError::Write)?;
+    Ok(bytes)
+}
+
+/// Writes a file that has only content, and has the client accept it.
+fn write_memory(link: &Link, file: &File, content: &mut Content, order: &Order) -> Result<(), SaveError> {
+    let bytes = content.bytes();
+    if bytes > 0 {
+        check_memory(bytes, order)?;
+        ask(link, &Report::Reserve(CONTENT_OFFSET + bytes))?;
+        content.digests = write_content(link, file, &content.areas, &content.stores, |_| {})?;
+        // A write error must show while the pages still exist.
+        file.sync_data().map_err(SaveError::Write)?;
+    }
+    ask(link, &Report::Saved(Summary { bytes, ..Summary::default() }))
+}
+
+/// Checks that the tree fits once each process has its own copy of the pages that it shares since a fork.
+fn check_memory(needed: u64, order: &Order) -> Result<(), SaveError> {
     let limit = order.job.as_ref().and_then(|job| job.memory_limit_bytes);
     for (bytes, what) in [(limit, "its limit is"), (order.stops.then(procfs::memory_bytes), "this node has")]
     {
@@ -325,16 +405,25 @@ fn write(
             )));
         }
     }
-    let reserve = |bytes| link.send(&Report::Reserve(bytes), None).and_then(|()| link.receive::<Proceed>());
-    reserve(CONTENT_OFFSET + content_bytes)?;
-    let temporary = Candidates::list(&mounts.root);
-    let (index, mut reported_at) = (ContentIndex::new(&description.areas), Instant::now());
+    Ok(())
+}
+
+/// Copies the areas into the file, and shows each block to `search`. Returns the digests.
+fn write_content(
+    link: &Link,
+    file: &File,
+    areas: &[Area],
+    stores: &Stores,
+    search: impl Fn(&[u8]) + Sync,
+) -> Result<Vec<u64>, SaveError> {
+    let content_bytes = areas.iter().map(Area::bytes).sum();
+    let (index, mut reported_at) = (ContentIndex::new(areas), Instant::now());
     let digests: Vec<AtomicU64> =
         (0..content::block_count(content_bytes)).map(|_| AtomicU64::new(0)).collect();
     let copy = |offset, block: &mut [u8]| {
         index.for_each_part(offset, block, |owner, start, part| stores.get(owner)?.read(start, part))?;
         digests[to_usize(offset / BLOCK_BYTES)].store(content::digest(offset, block), Ordering::Relaxed);
-        temporary.search(block);
+        search(block);
         file.write_all_at(block, CONTENT_OFFSET + offset).map_err(SaveError::Write)?;
         // This starts the writeback, which would otherwise only begin with the sync.
         let length = (block.len() as u64).try_into().ok();
@@ -348,25 +437,14 @@ fn write(
         }
         Ok(())
     })?;
-    description.digests = digests.into_iter().map(AtomicU64::into_inner).collect();
-    let recorded = agent.temporary_use(order.program, description.origin.started_unix_ms);
-    temporary.describe(description, &recorded, *history);
-    let precedes_reboot = order.job.as_ref().is_some_and(|job| job.precedes_reboot);
-    if let Some(obstacle) = description.obstacle_to_reboot().filter(|_| precedes_reboot) {
-        return Err(SaveError::Refused(obstacle));
-    }
-    let too_large = || {
-        SaveError::Refused("it has too many separate ranges of memory, or too many pending signals".into())
-    };
-    let encoded = file::encode(description).ok_or_else(too_large)?;
-    let bytes = CONTENT_OFFSET + content_bytes + encoded.len() as u64;
-    reserve(bytes)?;
-    file::finish(file, content_bytes, &encoded).map_err(SaveError::Write)?;
-    Ok(bytes)
+    Ok(digests.into_iter().map(AtomicU64::into_inner).collect())
 }
 
 /// How long an obstacle may last before the checkpoint is refused.
 const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The same for an order that saves less, which follows such a refusal.
+const FALLBACK_TIMEOUT: Duration = Duration::from_millis(500);
 
 const HOMECOMING_TIMEOUT: Duration = Duration::from_secs(1800);
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(5);

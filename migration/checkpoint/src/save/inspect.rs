@@ -1,6 +1,7 @@
 //! Describes a frozen tree, or finds out why it cannot be saved.
 
 use std::fs::File;
+use std::mem::take;
 
 use machine::clock::unix_ms;
 use machine::pid::LocalPid;
@@ -18,9 +19,10 @@ use migration::vdso;
 use super::channels::check_fired_epoll_entries;
 use super::descriptors::DescriptorTables;
 use super::files::FileTable;
-use super::locks::{check_locks_of_mappings, check_releasable};
+use super::locks::check_locks_of_mappings;
 use super::notifiers::check_disarmed_timers;
 use super::outsiders::Outsiders;
+use super::release::Content;
 use super::semaphores::SemaphoreSets;
 use super::temporary::History;
 use super::tree::{FrozenTree, Member};
@@ -40,6 +42,22 @@ pub(super) struct Inspection {
     pub(super) history: History,
     /// The files that the tree has open for writing.
     pub(super) outputs: Vec<File>,
+    anonymous_files: Vec<usize>,
+}
+
+impl Inspection {
+    /// Splits off the content of the written checkpoint. The description keeps only what detects new input.
+    pub(super) fn into_parts(self) -> (Content, Description) {
+        let Inspection { description: mut tree, stores, anonymous_files, .. } = self;
+        let layouts = tree.processes.iter_mut().enumerate().filter_map(|(index, process)| {
+            let Life::Running(running) = &mut process.life else { return None };
+            Some((index, take(&mut running.image).layout))
+        });
+        let layouts = layouts.collect();
+        let (areas, digests) = (take(&mut tree.areas), take(&mut tree.digests));
+        tree.temporary = Vec::new();
+        (Content { areas, stores, digests, layouts, anonymous_files }, tree)
+    }
 }
 
 pub(super) fn inspect(
@@ -93,13 +111,13 @@ pub(super) fn inspect(
         };
         description.processes.push(Process { position, name: procfs::command(pid)?, life });
     }
-    check_locks_of_mappings(&files, &description, &live)?;
+    description.doubtful_locks = check_locks_of_mappings(&files, &description, &live)?;
+    let anonymous_files = files.anonymous_memory().collect();
     let outputs = files.save(&mut description, &mut stores, &outsiders)?;
-    check_releasable(&description, order)?;
     check_fired_epoll_entries(&description)?;
     check_disarmed_timers(tree, &description)?;
     let history = History::of(&live, description.origin.started_unix_ms);
-    Ok(Inspection { description, stores, history, outputs })
+    Ok(Inspection { description, stores, history, outputs, anonymous_files })
 }
 
 fn describe_surroundings(order: &Order, live: &[LocalPid], uid: u32) -> Result<Description, SaveError> {

@@ -1,16 +1,16 @@
 //! Saves the file locks of a tree. Killing the tree releases them, so none may be of interest to another process.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs::{self, FdInfo};
 
+use super::SaveError;
 use super::descriptors::Opened;
 use super::files::FileTable;
 use super::outsiders::{MappedInode, Outsiders};
 use super::tree::inner_id;
-use super::{Order, SaveError};
-use crate::description::{Description, Lock, LockKind, Object};
+use crate::description::{Description, Lock, LockKind, Object, SavedPath};
 
 /// A line of `/proc/locks`; see proc_locks(5).
 struct LockLine<'a> {
@@ -80,16 +80,17 @@ pub(super) fn check(opened: &Opened, object: &Object, outsiders: &Outsiders) -> 
     })
 }
 
-/// Checks that no lock is held by a mapping whose descriptor is closed. Only `/proc/locks` shows those.
+/// Checks that no lock is held by a mapping whose descriptor is closed. Only `/proc/locks` shows those, and not always
+/// with a holder. Returns the files that have such a lock.
 pub(super) fn check_locks_of_mappings(
     files: &FileTable<'_>,
     tree: &Description,
     members: &[LocalPid],
-) -> Result<(), SaveError> {
+) -> Result<Vec<SavedPath>, SaveError> {
     let mapped: HashMap<_, _> = files.mapped_data().collect();
     // Reading that file takes a grace period of RCU, and delays every lock on the machine.
     if mapped.is_empty() {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let mut known: HashMap<(usize, &str, u64), usize> = HashMap::new();
     for (file, lock) in tree.locks() {
@@ -100,36 +101,27 @@ pub(super) fn check_locks_of_mappings(
         };
         *known.entry((file, kind, lock.start)).or_default() += 1;
     }
+    let mut doubtful = BTreeSet::new();
     for lock in procfs::read_text("/proc/locks")?.lines().filter_map(LockLine::parse) {
+        let Some((file, path)) = mapped.get(&lock.inode) else { continue };
         // A user who can only read the file must not be able to prevent a checkpoint.
-        let may_be_own = match lock.kind {
-            "FLOCK" => lock.pid.is_some_and(|pid| members.contains(&LocalPid::new(pid))),
-            kind => kind == "OFDLCK" && lock.is_exclusive,
+        let is_obstacle = match (lock.kind, lock.pid.map(LocalPid::new)) {
+            ("FLOCK", Some(taker)) if members.contains(&taker) => true,
+            ("FLOCK", Some(taker)) if !procfs::has_exited(taker) => continue,
+            ("FLOCK", _) => false,
+            ("OFDLCK", _) => lock.is_exclusive,
+            _ => continue,
         };
-        let Some((file, path)) = mapped.get(&lock.inode).filter(|_| may_be_own) else { continue };
         match known.get_mut(&(*file, lock.kind, lock.start)) {
             Some(count) if *count > 0 => *count -= 1,
-            _ => {
+            _ if is_obstacle => {
                 let path = path.display();
                 return Err(SaveError::obstacle(format!(
                     "it maps {path}, which has a lock that none of its descriptors holds"
                 )));
             }
+            _ => _ = doubtful.insert(SavedPath::from(path.to_path_buf())),
         }
     }
-    Ok(())
-}
-
-/// Refuses a job's suspension that would release a lock or miss a watched change, unless the job would otherwise be lost.
-pub(super) fn check_releasable(tree: &Description, order: &Order) -> Result<(), SaveError> {
-    if order.job.as_ref().is_none_or(|job| job.is_last_chance) {
-        return Ok(());
-    }
-    let locked = tree
-        .locked_files()
-        .map(|path| format!("it holds a lock on {path}, which another program could take unnoticed"));
-    let watched = tree
-        .watched_files()
-        .map(|file| format!("it watches {}, which may change meanwhile", tree.files[file].path));
-    locked.chain(watched).next().map_or(Ok(()), |reason| Err(SaveError::obstacle(reason)))
+    Ok(doubtful.into_iter().collect())
 }

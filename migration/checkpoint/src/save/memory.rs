@@ -1,13 +1,14 @@
 //! Reads the mappings of a frozen process, and selects the pages that exist nowhere else.
 
 use std::fs::File;
+use std::io;
 use std::path::Path;
 
 use machine::pid::LocalPid;
 use machine::procfs;
 use machine::reason::ReasonCode;
 use machine::sys::pagemap;
-use migration::travel::image::Layout;
+use migration::travel::image::{Backing, Layout, Vma};
 use migration::travel::layout::{self, InspectedAt};
 use migration::travel::pages::{guards_in, populated_except};
 
@@ -54,7 +55,7 @@ pub(super) fn private_pages(
     mappings: &[FileMapping],
     droppable: &[u64],
 ) -> Result<Vec<(u64, u64)>, SaveError> {
-    let (table, mut ranges) = (File::open(format!("/proc/{pid}/pagemap"))?, Vec::new());
+    let (table, mut ranges) = (open_page_table(pid)?, Vec::new());
     for vma in &layout.vmas {
         layout.guards.extend(guards_in(&table, vma)?);
         let file =
@@ -63,13 +64,36 @@ pub(super) fn private_pages(
             continue;
         }
         let elsewhere = if file.is_some() { pagemap::FILE } else { pagemap::ZERO };
-        let regions = pagemap::scan(
-            &table,
-            vma.start,
-            vma.end,
-            pagemap::without_guard_pages(populated_except(elsewhere)),
-        )?;
-        ranges.extend(regions.iter().map(|region| (region.start, region.end - region.start)));
+        ranges.extend(populated_ranges(&table, vma, elsewhere)?);
     }
     Ok(ranges)
+}
+
+/// Returns the layout of a process that stays in place, and the ranges of the pages that it can [release](super::release).
+pub(super) fn releasable_pages(pid: LocalPid) -> Result<(Layout, Vec<(u64, u64)>), SaveError> {
+    let (layout, obstacles) = layout::read(pid, &InspectedAt::Home)?;
+    let is_shared = |code| [ReasonCode::SharedFile, ReasonCode::SharedMemory].contains(&code);
+    if let Some(obstacle) = obstacles.iter().find(|obstacle| !is_shared(obstacle.code)) {
+        return Err(SaveError::obstacle(obstacle.to_string()));
+    }
+    let (table, mut ranges) = (open_page_table(pid)?, Vec::new());
+    for vma in layout.vmas.iter().filter(|vma| is_releasable(vma)) {
+        ranges.extend(populated_ranges(&table, vma, pagemap::ZERO)?);
+    }
+    Ok((layout, ranges))
+}
+
+/// Returns whether nothing can keep the pages of a mapping from being written back. A file could be truncated meanwhile.
+pub(super) fn is_releasable(vma: &Vma) -> bool {
+    matches!(vma.backing, Backing::Anonymous | Backing::Stack) && vma.is_writable()
+}
+
+fn open_page_table(pid: LocalPid) -> io::Result<File> {
+    File::open(format!("/proc/{pid}/pagemap"))
+}
+
+fn populated_ranges(table: &File, vma: &Vma, except: u64) -> Result<Vec<(u64, u64)>, SaveError> {
+    let query = pagemap::without_guard_pages(populated_except(except));
+    let regions = pagemap::scan(table, vma.start, vma.end, query)?;
+    Ok(regions.iter().map(|region| (region.start, region.end - region.start)).collect())
 }

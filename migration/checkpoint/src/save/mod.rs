@@ -6,10 +6,11 @@
 //!                         ◀──     Reserve
 //!   Proceed               ──▶     writes the file
 //!                         ◀──     Progress ..., Saved
-//!   Proceed               ──▶     kills the tree, if it is to stop
+//!   Proceed               ──▶     kills the tree, or releases its memory, if it is to stop
 //!                         ◀──     Done
 //! ```
-//! If the client closes the link, or the helper dies, before the last `Proceed`, the tree continues.
+//! If the client closes the link, or the helper dies, before the last `Proceed`, the tree continues. A helper that
+//! [keeps](kept) a tree goes on after `Done`.
 
 use std::fs::File;
 use std::io;
@@ -34,12 +35,14 @@ mod disks;
 mod files;
 pub mod helper;
 mod inspect;
+pub mod kept;
 mod locks;
 mod memory;
 mod notifiers;
 mod orphans;
 mod outsiders;
 mod process;
+mod release;
 mod sandbox;
 mod semaphores;
 mod signals;
@@ -48,6 +51,7 @@ mod temporary;
 mod terminals;
 
 pub use temporary::is_read_since;
+mod timers;
 mod tree;
 mod tuning;
 
@@ -60,7 +64,7 @@ pub struct Order {
     /// The identity of that process, as the client has checked it. Release 0.3.0 omits it.
     #[serde(default)]
     pub expected: Option<ExpectedProcess>,
-    /// Whether the tree is killed once the checkpoint is complete.
+    /// Whether the tree stops once the checkpoint is complete. It is killed, unless [`JobScope::keeps`] is set.
     pub stops: bool,
     /// When the program was first started, if it has been restored since.
     pub started_unix_ms: Option<u64>,
@@ -89,13 +93,33 @@ pub struct JobScope {
     pub memory_limit_bytes: Option<u64>,
     /// Whether a reboot follows, so that all temporary files must be saved.
     pub precedes_reboot: bool,
-    /// Whether the node shuts down, so that a job which is not saved is lost.
-    #[serde(default)]
-    pub is_last_chance: bool,
+    /// Set if the processes stay frozen instead of being killed.
+    pub keeps: Option<Saves>,
+}
+
+/// What is written of a tree whose processes stay frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Saves {
+    /// A checkpoint.
+    Everything,
+    /// The private memory, in a file that only its helper can use.
+    Memory,
+    /// Nothing, so the tree keeps its memory.
+    Nothing,
+}
+
+impl Order {
+    fn keeps(&self) -> Option<Saves> {
+        self.job.as_ref()?.keeps
+    }
+
+    fn saves(&self) -> Saves {
+        self.keeps().unwrap_or(Saves::Everything)
+    }
 }
 
 /// A summary of a finished checkpoint.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Summary {
     /// The number of processes.
     pub processes: usize,

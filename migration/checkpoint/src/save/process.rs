@@ -40,9 +40,7 @@ pub(super) fn capture(
     let inner_tids: Result<HashMap<u32, u32>, _> =
         frozen.threads.iter().map(|thread| inner(thread.task.tid())).collect();
     let inner_tids = inner_tids.map_err(io::Error::from)?;
-    if frozen.threads.iter().any(|thread| ptrace::has_syscall_dispatch(thread.task.tid())) {
-        return Err(SaveError::obstacle("it intercepts its own system calls (PR_SET_SYSCALL_USER_DISPATCH)"));
-    }
+    check_no_dispatch(frozen)?;
     check_stop_points(frozen, &memory)?;
     let mut settings = ProcessSettings { directory, ..read_settings(frozen, &inner_tids)? };
     let area = RecoveryArea::find_unused(frozen)?;
@@ -90,6 +88,14 @@ pub(super) fn capture(
     Ok((image, settings))
 }
 
+/// Checks that an injected call would reach the kernel.
+pub(super) fn check_no_dispatch(frozen: &FrozenProcess) -> Result<(), SaveError> {
+    if frozen.threads.iter().any(|thread| ptrace::has_syscall_dispatch(thread.task.tid())) {
+        return Err(SaveError::obstacle("it intercepts its own system calls (PR_SET_SYSCALL_USER_DISPATCH)"));
+    }
+    Ok(())
+}
+
 /// Checks that each thread could continue under another kernel.
 fn check_stop_points(frozen: &FrozenProcess, memory: &File) -> Result<(), SaveError> {
     let vdso = Vdso::read(frozen.pid)?;
@@ -135,6 +141,12 @@ fn read_thread(pid: LocalPid, tid: LocalPid) -> io::Result<ThreadSettings> {
     let nice = rustix::process::getpriority_process(Some(tid.to_rustix()))?;
     let no_new_privs = procfs::status_value(&task, "NoNewPrivs")? != "0";
     Ok(ThreadSettings { name, nice, no_new_privs, ..ThreadSettings::default() })
+}
+
+/// Returns the IDs of a process's POSIX timers.
+pub(super) fn timer_ids(pid: LocalPid) -> io::Result<Vec<u64>> {
+    let text = procfs::read_text(format!("/proc/{pid}/timers"))?;
+    Ok(text.lines().filter_map(|line| procfs::parse_status(line, "ID")?.parse().ok()).collect())
 }
 
 /// Parses `/proc/PID/timers`; see proc_pid_timers(5).

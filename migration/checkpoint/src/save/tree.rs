@@ -15,7 +15,7 @@ use migration::process::call_site::RecoveryArea;
 use migration::process::tracee::{Running, TraceError, Waiter};
 
 use super::signals::PendingSignals;
-use super::{Order, SaveError};
+use super::{Order, SaveError, Saves};
 use crate::PROCESSES_MAX;
 use crate::caller::HELPER_SUBCOMMAND;
 use crate::description::Position;
@@ -41,7 +41,7 @@ pub(super) struct Member {
 /// Lists the processes of a tree that runs. Fails if its program is not the user's.
 pub(super) fn list_own(order: &Order, user: &Credentials) -> Result<Vec<LocalPid>, SaveError> {
     let members = list(order)?;
-    match procfs::process(order.program).and_then(|program| foreign_reason(&program, user)) {
+    match procfs::process(order.program).and_then(|program| foreign_reason(&program, user, order.saves())) {
         Some(reason) => Err(SaveError::Refused(reason.into())),
         None => Ok(members.iter().map(|member| member.pid).collect()),
     }
@@ -84,8 +84,13 @@ fn is_helper(pid: LocalPid) -> bool {
     procfs::process(pid).is_some_and(|process| process.uids[0] == 0) && procfs::runs_own_executable(pid)
 }
 
-/// Returns why the user may not read all of a process, or would gain or lose privileges by restoring it.
-fn foreign_reason(process: &Process, user: &Credentials) -> Option<&'static str> {
+/// Returns why the user may not read all of a process, or would gain or lose privileges by restoring it. To only stop it,
+/// the permission to send SIGSTOP is enough.
+fn foreign_reason(process: &Process, user: &Credentials, saves: Saves) -> Option<&'static str> {
+    let [real, _, saved] = process.uids;
+    if saves == Saves::Nothing && [0, real, saved].contains(&user.uid) {
+        return None;
+    }
     let capabilities = |set| procfs::status_value(&process.pid.to_string(), set).ok();
     let is_own_group = |gid: &u32| *gid == user.gid || user.groups.contains(gid);
     if !process.belongs_to(user.uid) {
@@ -114,8 +119,8 @@ impl FrozenTree {
             let (members, mut was_running) = (list(order)?, false);
             for Member { pid, .. } in &members {
                 if !self.frozen.contains_key(pid) {
-                    was_running |=
-                        self.freeze_process(*pid, user, waiter).map_err(|error| error.in_process(*pid))?;
+                    let frozen = self.freeze_process(*pid, user, order.saves(), waiter);
+                    was_running |= frozen.map_err(|error| error.in_process(*pid))?;
                 }
             }
             // A process that has exited during a pass may have left children to another, or may be gone.
@@ -133,13 +138,15 @@ impl FrozenTree {
         &mut self,
         pid: LocalPid,
         user: &Credentials,
+        saves: Saves,
         waiter: &Waiter,
     ) -> Result<bool, SaveError> {
         let check = |process: &Process| {
-            foreign_reason(process, user).map_or(Ok(()), |why| Err(SaveError::obstacle(why)))
+            foreign_reason(process, user, saves).map_or(Ok(()), |why| Err(SaveError::obstacle(why)))
         };
         let Some(process) = procfs::process(pid) else { return Ok(true) };
-        if procfs::runs_own_executable(pid)
+        if saves == Saves::Everything
+            && procfs::runs_own_executable(pid)
             && procfs::first_argument(pid.get()).is_some_and(|word| word == HELPER_SUBCOMMAND.as_bytes())
         {
             return Err(SaveError::obstacle(
@@ -161,10 +168,14 @@ impl FrozenTree {
             let name = procfs::command(process.tracer).unwrap_or_default();
             return Err(SaveError::obstacle(format!("it is traced by process {} ({name})", process.tracer)));
         }
-        if let Some(reason) = migration::leave::obstacles::find_before_freeze(pid) {
+        let frozen = if saves == Saves::Nothing {
+            FrozenProcess::even_if_stopped(pid, waiter)
+        } else if let Some(reason) = migration::leave::obstacles::find_before_freeze(pid) {
             return Err(SaveError::obstacle(reason));
-        }
-        match FrozenProcess::new(pid, waiter) {
+        } else {
+            FrozenProcess::new(pid, waiter)
+        };
+        match frozen {
             Ok(frozen) if frozen.threads.first().is_some_and(|leader| leader.task.tid() == pid) => {
                 self.frozen.insert(pid, frozen);
                 // It may have executed a set-user-ID program since the first check.
@@ -212,11 +223,18 @@ impl FrozenTree {
         self.frozen.drain().flat_map(|(_, process)| process.thaw_with_deadlines()).collect()
     }
 
+    /// Sets whether the kernel kills the processes when this one exits. Those that have been killed are skipped.
+    pub(super) fn set_dies_with_helper(&self, dies: bool) -> Result<(), TraceError> {
+        let options = BASE_PTRACE_OPTIONS | if dies { EXIT_KILL } else { 0 };
+        let threads = self.frozen.values().flat_map(|process| &process.threads);
+        let results = threads.map(|thread| thread.task.set_options(options));
+        results.filter(|result| !matches!(result, Err(TraceError::Died(_)))).fold(Ok(()), Result::and)
+    }
+
     /// Kills the processes that are still frozen. Each reaps its children first, so that their PIDs are free at once.
     pub(super) fn kill(&mut self, waiter: &Waiter) -> Result<(), SaveError> {
         // From here on no part of the tree can continue without the rest.
-        let mut threads = self.frozen.values().flat_map(|process| &process.threads);
-        let armed = threads.try_for_each(|thread| thread.task.set_options(BASE_PTRACE_OPTIONS | EXIT_KILL));
+        let armed = self.set_dies_with_helper(true);
         for Member { pid, .. } in self.members.iter().rev() {
             let Some(mut process) = self.frozen.remove(pid) else { continue };
             // Init reaps the children if this fails.

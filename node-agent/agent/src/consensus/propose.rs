@@ -75,18 +75,20 @@ pub(crate) async fn drain(
     Ok(Response::Ack)
 }
 
-/// Returns whether a node is drained, and the tasks whose home it is.
+/// Returns whether a node is drained, and the tasks that a reboot of it would end.
 pub(crate) fn node_work(handle: &ClusterHandle, peers: &Peers, name: &str) -> Result<Response, Failure> {
     let node =
         node_id_by_name(&handle.state().borrow(), name, &format!("cannot determine whether {name} is idle"))?;
     let state = handle.state().borrow().clone();
     let running = || state.queue.running_tasks().filter(|(_, _, task)| task.state.node() == Some(node));
-    let tasks = running().take(LISTED_TASKS_MAX).map(|(id, job, task)| {
+    let unsaved = || state.queue.suspended_tasks().filter(|(.., it)| it.node == node && !it.is_saved());
+    let tasks = running().map(|(id, job, task)| {
         job.task_label(id.index)
             + task.suspend_refusal().map_or("", |_| " (cannot be suspended; see homing jobs)")
     });
-    let tasks = tasks.collect();
-    let (is_drained, task_count) = (state.drains.get(node).is_some(), running().count());
+    let frozen = unsaved().map(|(id, job, _)| job.task_label(id.index) + " (suspended, but not saved)");
+    let tasks = tasks.chain(frozen).take(LISTED_TASKS_MAX).collect();
+    let (is_drained, task_count) = (state.drains.get(node).is_some(), running().count() + unsaved().count());
     let reported_processes = peers.report(node).map_or(0, |report| report.processes.len());
     Ok(Response::NodeWork(NodeWork { is_drained, task_count, tasks, reported_processes }))
 }

@@ -295,6 +295,7 @@ impl Agent {
         self.with_away_tasks(AwayTasks::check_waiting);
         self.advance_away_tasks();
         self.with_jobs(Jobs::on_second);
+        self.programs.frozen_runs = self.jobs.frozen_runs();
         for leaving in self.moves.leaving_home().filter_map(machine::procfs::process) {
             self.programs.discount_forks_during_departure(&[leaving.pid], leaving.anon_bytes);
         }
@@ -384,15 +385,18 @@ impl Agent {
     }
 
     fn on_task_reconciled(&mut self, task: TaskId, number: u32, mut result: ReconcileResult) {
-        let entry =
-            result.suspension_report.take().and_then(|report| self.jobs.suspension_event(task, report));
-        self.log_events(entry);
+        if let Some(report) = result.suspension_report.take() {
+            let entry = self.jobs.on_suspension_report((task, number), report);
+            self.programs.frozen_runs = self.jobs.frozen_runs();
+            self.log_events(entry);
+        }
         let leftovers = result.program_with_orphans.take();
         let newly_started = self.with_jobs(|jobs, context| jobs.on_reconciled(context, task, result));
         let is_over = leftovers.is_some();
         let Some(started) = leftovers.or(newly_started) else { return };
         let entry =
             self.jobs.start_run((task, number), &started, is_over, self.started_at, &mut self.programs);
+        self.programs.frozen_runs.remove(&started.run_mark());
         self.log_events(entry);
         self.advance_away_tasks();
     }

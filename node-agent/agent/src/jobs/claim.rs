@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::settings::are_declared;
 use super::{Context, Event, Jobs, LocalTask};
 use crate::moves::limits::runs_current_version;
-use jobs::capacity::{CommandHash, NodeCapacity, NodeResources};
+use jobs::capacity::{CommandHash, NodeCapacity, NodeResources, subtract_suspended_tasks};
 use jobs::prefetch::{prefetch_depth, unclaim_command};
 use jobs::schedule::Snapshot;
 use machine::clock::unix_ms;
@@ -220,6 +220,7 @@ impl Jobs {
             let jobs = reported.map(|(job, _)| job).chain(local).filter_map(|job| state.queue.job(*job));
             capacity.immobile_programs = jobs.map(|job| CommandHash::from_spec(&job.spec)).collect();
         }
+        subtract_suspended_tasks(&state.queue, &mut idle_nodes);
         let claiming =
             self.local_tasks.iter().filter(|(_, local)| local.is_reconciling && !local.is_prefetched());
         let guest =

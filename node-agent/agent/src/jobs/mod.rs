@@ -40,6 +40,7 @@ use crate::options::AgentOptions;
 use crate::peers::{self, Peers};
 use crate::programs::ProcessRegistry;
 use freshness::ReplicaFreshness;
+use kept::KeptTasks;
 use memory_limit::MemoryEnforcer;
 use meters::AttemptMeters;
 use stale_records::StaleRecords;
@@ -52,6 +53,7 @@ mod details;
 mod error;
 mod freshness;
 mod intake;
+mod kept;
 mod leftovers;
 mod lookup;
 mod memory_limit;
@@ -102,6 +104,7 @@ pub(super) struct Jobs {
     shutdown_unix_ms: Option<u64>,
     /// The tasks that the last plan has preempted, each with the job that needs its place.
     preemptions: BTreeMap<TaskId, u64>,
+    kept: KeptTasks,
     pending_submissions: PendingSubmissions,
     unapplied_jobs: unapplied::UnappliedJobs,
     pub(super) usage: JobUsage,
@@ -201,6 +204,7 @@ impl Jobs {
             uptime_s: 0,
             shutdown_unix_ms: None,
             preemptions: BTreeMap::new(),
+            kept: KeptTasks::load(&options.dirs.jobs_dir()),
             pending_submissions: PendingSubmissions::default(),
             unapplied_jobs: unapplied::UnappliedJobs::default(),
             usage: JobUsage::default(),
@@ -223,7 +227,7 @@ impl Jobs {
     /// capacity.
     pub(super) fn reconcile(&mut self, context: &Context<'_>) {
         let cluster_state = self.reconcile_own_tasks();
-        if self.is_cluster_state_current() {
+        if self.is_cluster_state_current() && !self.kept.is_killing() {
             self.claim_tasks(context, cluster_state);
         }
     }
@@ -231,6 +235,7 @@ impl Jobs {
     /// Starts, stops or reports this node's tasks so that they match the replicated state, which it returns.
     fn reconcile_own_tasks(&mut self) -> Arc<ClusterState> {
         let cluster_state = self.cluster_state();
+        self.kept.kill_unwanted(&cluster_state);
         let assigned =
             cluster_state.queue.running_tasks().filter(|(_, _, task)| task.state.node() == Some(self.me.id));
         let assigned: BTreeMap<TaskId, _> = assigned.map(|(id, job, task)| (id, (job, task))).collect();
@@ -240,6 +245,9 @@ impl Jobs {
                 (self.suspend_cause(&cluster_state, id, task), self.local_tasks.entry(id).or_default());
             local.needs_reconciling |=
                 std::mem::replace(&mut local.suspend_cause, cause) != cause && cause.is_some();
+            if cause.is_some() {
+                self.kept.watch(&self.records_dir, id, task.attempt);
+            }
             self.reconcile_task(job, id, task.attempt, Some(DesiredState::from_task(task)), None);
         }
         cluster_state
@@ -281,6 +289,7 @@ impl Jobs {
         }
         self.recheck_task_records(unchanged);
         self.reconcile(context);
+        self.check_suspended_tasks();
         self.order_oom_victims(context);
         cgroup::remove_empty_cgroups(&self.options.dirs.wardens_dir());
         // The copy of a finished job no longer counts towards its user's share of the queue.

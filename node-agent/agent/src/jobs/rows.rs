@@ -164,6 +164,7 @@ impl<'a> JobRowBuilder<'a> {
             end_cause: end.map(|end| end.cause().to_owned()),
             is_home_silent: task.and_then(|task| task.state.node()).is_some_and(|home| self.is_silent(home)),
             suspended_ms: task.map_or(0, |task| task.suspended_ms(unix_ms())),
+            unsaved: unsaved_count(job, task, index.is_none()),
             gpus: job.spec.gpu_count(),
             time_limit_ms: job.spec.time_limit_ms,
             nodes,
@@ -226,6 +227,15 @@ pub(super) fn job_or_task_label(job: &Job, index: Option<u32>) -> String {
 fn task_range(job: &Job, task_index: Option<u32>) -> RangeInclusive<TaskId> {
     let task = |index| TaskId { job: job.id, index };
     task(task_index.unwrap_or(0))..=task(task_index.unwrap_or(u32::MAX))
+}
+
+/// Counts the suspended tasks without a checkpoint: those of the whole job, or only `task`.
+fn unsaved_count(job: &Job, task: Option<&Task>, is_whole_job: bool) -> u32 {
+    if is_whole_job {
+        job.suspended_tasks().map(|(_, suspension)| u32::from(!suspension.is_saved())).sum()
+    } else {
+        task.and_then(Task::suspension).is_some_and(|suspension| !suspension.is_saved()).into()
+    }
 }
 
 fn state_label(JobOrTask { job, task_index, task, attempt_end: end }: JobOrTask<'_>) -> &'static str {

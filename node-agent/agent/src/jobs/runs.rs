@@ -16,7 +16,7 @@ use crate::programs::runs::Attempt;
 impl Jobs {
     /// Starts the run of an attempt whose program has started, or has ended and left processes behind.
     pub(crate) fn start_run(
-        &self,
+        &mut self,
         (task, number): (TaskId, u32),
         started: &StartedProcess,
         is_over: bool,
@@ -30,7 +30,8 @@ impl Jobs {
         // A restarted agent finds the running tasks again, whose start is in the log already.
         let is_from_earlier_agent =
             || procfs::process_age(started.start_ticks).is_some_and(|age| age > agent_started_at.elapsed());
-        let entry = (is_new && !is_over && is_first && !is_from_earlier_agent()).then(|| {
+        let was_frozen = self.kept.on_running(task);
+        let entry = (!is_over && is_first && (was_frozen || is_new && !is_from_earlier_agent())).then(|| {
             let (home, pid) = (&self.me.name, started.pid);
             let subject = EventSubject::process(home, pid).with_kind(EventKind::JobStarted { job: job.id });
             (
@@ -38,12 +39,13 @@ impl Jobs {
                 subject.with_user(Some(job.owner.uid)),
                 format!(
                     "job {label} {} as {home}/{pid}",
-                    if started.is_resumed { "continues" } else { "runs" }
+                    if started.is_resumed || was_frozen { "continues" } else { "runs" }
                 ),
             )
         });
         // Each task of an array is meant to use only a part of the cluster, so its gain would say nothing.
         if entry.is_some()
+            && is_new
             && job.spec.array.is_none()
             && let Some(process) = started.process()
         {

@@ -46,7 +46,8 @@ impl StaleRecords {
                     continue;
                 }
                 // Inspecting the record would take its lock, which a resumption may need at this instant.
-                let program = record.read_started_process().ok().flatten();
+                let program =
+                    record.read_started_process().ok().flatten().filter(|_| record.kept_program().is_none());
                 if let Some(program) = program.and_then(|program| program.process()) {
                     let label = job.map_or_else(|| task.job.to_string(), |job| job.task_label(task.index));
                     if reported.lock().insert(task) {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use cluster::queue::{AttemptEnd, Command, Job, JobChange, SuspendCause, Task, TaskId, TaskState};
+use cluster::queue::{AttemptEnd, Command, Job, JobChange, KeptTask, SuspendCause, Task, TaskId, TaskState};
 use cluster::{ClusterHandle, State as ClusterState, StorageFormat};
 use jobs::propose;
 use jobs::reconcile::SuspensionReport;
@@ -43,19 +43,31 @@ impl Jobs {
         drain.or(preemption).filter(|_| task.may_try_suspension(unix_ms()))
     }
 
-    /// Returns the event for a task of this home, regardless of the cause of its suspension or resumption.
-    pub(crate) fn suspension_event(&self, task: TaskId, report: SuspensionReport) -> Option<LogEntry> {
+    /// Notes the outcome of a suspension or resumption at this home, whatever its cause, and returns its event.
+    pub(crate) fn on_suspension_report(
+        &mut self,
+        (task, attempt): (TaskId, u32),
+        report: SuspensionReport,
+    ) -> Option<LogEntry> {
+        if let Some(program) = TaskRecord::for_attempt(&self.records_dir, task, attempt).kept_program() {
+            *self.kept.watch(&self.records_dir, task, attempt) = Some(program);
+        }
         let job = self.cluster_state().queue.job(task.job).cloned()?;
         let (label, uid) = (job.task_label(task.index), job.owner.uid);
         let subject = EventSubject::node(&self.me.name).with_user(Some(uid));
         let (what, reason) = match report {
-            SuspensionReport::Suspended(cause) => {
+            SuspensionReport::Suspended(cause, kept) => {
                 let what = describe_cause(cause).unwrap_or_else(|| "suspended".into());
-                return Some((EventLevel::Info, subject, format!("job {label} is {what}")));
+                let Some(reason) = kept.unsaved_reason.clone() else {
+                    return Some((EventLevel::Info, subject, format!("job {label} is {what}")));
+                };
+                (format!("is {what}; {}", describe_unsaved(&kept)), reason)
             }
-            SuspensionReport::Refused(reason) => ("could not be suspended, and keeps running", reason),
-            SuspensionReport::Held(reason) => ("could not be resumed, and is held", reason),
-            SuspensionReport::Lost(reason) => ("could not be resumed, and has lost its progress", reason),
+            SuspensionReport::Refused(reason) => ("could not be suspended, and keeps running".into(), reason),
+            SuspensionReport::Held(reason) => ("could not be resumed, and is held".into(), reason),
+            SuspensionReport::Lost(reason) => {
+                ("could not be resumed, and has lost its progress".into(), reason)
+            }
         };
         let reason = ReasonCode::Suspended.because(reason);
         Some((EventLevel::Warning, subject.with_private_reason(uid, reason), format!("job {label} {what}")))
@@ -64,6 +76,7 @@ impl Jobs {
     /// Starts no further task, and suspends the running ones.
     pub(crate) fn begin_shutdown(&mut self) {
         self.shutdown_unix_ms = Some(unix_ms());
+        self.kept.wake_parents();
         self.reconcile_own_tasks();
     }
 
@@ -77,11 +90,14 @@ impl Jobs {
         self.shutdown_unix_ms.is_some()
     }
 
-    /// Returns the number of tasks that are still being saved. It reads their records, which need no Raft quorum.
+    /// Returns the number of tasks that are still being saved, or still have frozen processes. It reads their records, which
+    /// need no Raft quorum.
     pub(crate) fn suspending_count(&self) -> usize {
         let state = self.cluster_state();
         let wanted = self.local_tasks.iter().filter(|(id, local)| {
-            local.suspend_cause.is_some() && state.queue.obstacle_to_suspension(**id).is_none()
+            local.suspend_cause.is_some()
+                && state.queue.obstacle_to_suspension(**id).is_none()
+                && state.queue.job(id.job).is_some_and(|job| job.spec.obstacle_to_saving().is_none())
         });
         let records = wanted.filter_map(|(id, local)| {
             Some(TaskRecord::for_attempt(&self.records_dir, *id, local.last_reconciled?.0))
@@ -90,7 +106,7 @@ impl Jobs {
             matches!(record.inspect(), Ok(RecordState::ParentAlive(started)) if started.as_ref().is_none_or(|one| one.can_be_suspended))
                 && record.suspend_refusal().is_none()
         };
-        records.filter(is_suspending).count()
+        records.filter(is_suspending).count() + self.kept.count()
     }
 }
 
@@ -155,7 +171,7 @@ fn with_task(job: &Job, id: TaskId, reason: &str) -> String {
 }
 
 /// Describes a suspended task, or one that is to be suspended. A reason can name the owner's files.
-pub(super) fn describe(task: &Task, may_read: bool) -> Option<String> {
+pub(super) fn describe(job: &Job, task: &Task, may_read: bool) -> Option<String> {
     let with_reason =
         |what: &str, reason: &str| if may_read { format!("{what}: {reason}") } else { what.to_owned() };
     if let Some((reason, _)) = task.suspend_refusal() {
@@ -165,9 +181,22 @@ pub(super) fn describe(task: &Task, may_read: bool) -> Option<String> {
         return Some("it is being suspended".into());
     }
     let suspension = task.suspension()?;
-    match &suspension.resume_error {
+    let state = match &suspension.resume_error {
         Some(reason) => Some(with_reason("it could not be resumed", reason)),
         None => describe_cause(suspension.cause),
+    };
+    let is_timed = job.counts_time_of(suspension) && job.spec.time_limit_ms.is_some();
+    let kept = &suspension.kept;
+    let unsaved = kept.unsaved_reason.as_ref().map(|reason| with_reason(describe_unsaved(kept), reason));
+    let parts = [state, is_timed.then(|| "its time limit runs on".into()), unsaved];
+    parts.into_iter().flatten().reduce(|text, part| format!("{text}; {part}"))
+}
+
+fn describe_unsaved(kept: &KeptTask) -> &'static str {
+    if kept.is_only_stopped {
+        "it is only stopped, so it keeps its memory and a reboot would end it"
+    } else {
+        "it is not saved, so a reboot would end it"
     }
 }
 

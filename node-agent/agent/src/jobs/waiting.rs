@@ -54,7 +54,8 @@ impl WaitingNotes {
     }
 
     fn explain(&self, queue: &Queue, job: &Job) -> String {
-        let suspended_at = job.suspended_tasks().next().map(|(_, suspension)| suspension.node);
+        let suspended_at =
+            job.suspended_tasks().next().map(|(_, it)| capacity::SuspendedAt::of(&job.spec, it));
         match (self.delays.get(&job.id), capacity::find_task_place(queue, job, suspended_at, &self.nodes)) {
             _ if self.preempting == Some(job.id) => "preemptible tasks are being suspended for it".into(),
             (Some(Delay::YieldsTo(first)), _) => format!("job {first} has a higher priority"),

@@ -111,6 +111,13 @@ impl ProcessRegistry {
         Ok((mark, limit))
     }
 
+    /// Returns whether a process belongs to a suspended task.
+    pub(crate) fn is_frozen(&self, pid: u32) -> bool {
+        let outer = |run| self.runs.enclosing_runs(run).map(|(mark, _)| mark).chain([run]);
+        let is_frozen = |run| outer(run).any(|mark| self.frozen_runs.contains(&mark));
+        !self.frozen_runs.is_empty() && self.run_of(pid).is_some_and(is_frozen)
+    }
+
     /// Records the run of a job's attempt. The program may have exited already.
     pub(crate) fn start_job_run(&mut self, started: &StartedProcess, uid: u32, attempt: Attempt) {
         let (mark, is_over) = (started.run_mark(), attempt.is_over);

@@ -9,6 +9,7 @@ use std::time::Instant;
 use machine::away_task::AwayMark;
 use machine::config::ConfigError;
 use machine::exit::{ExitCode, Failure};
+use machine::mark::RunMark;
 use machine::procfs::{self, Process};
 use machine::reason::{Reason, ReasonCode};
 use machine::runs::RUNS_DIR_NAME;
@@ -76,6 +77,8 @@ pub(super) struct ProcessRegistry {
     users_at_limit: HashSet<u32>,
     /// PID and start time of the first process of each task that has an [`AwayMark`].
     pub(super) away_tasks: HashSet<(u32, u64)>,
+    /// The runs of suspended tasks. Their processes are not listed, and a drain does not wait for them.
+    pub(super) frozen_runs: HashSet<RunMark>,
     /// Number of families that have been recovered since this agent started.
     pub(super) recovery_count: u64,
     /// The families that have a warden on this node.
@@ -101,6 +104,7 @@ impl ProcessRegistry {
             guest_usage_meter: GuestUsageMeter::default(),
             users_at_limit: HashSet::new(),
             away_tasks: AwayMark::list(&supervisor.sockets_dir).collect(),
+            frozen_runs: HashSet::new(),
             recovery_count: 0,
             families: Families::default(),
             supervisor: Arc::new(supervisor),

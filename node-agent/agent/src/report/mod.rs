@@ -97,7 +97,9 @@ impl NodeStatusReporter {
         let new = pids_to_report(programs).into_iter().filter(|pid| !old.contains(pid));
         report.processes.extend(new.filter_map(|pid| self.home_process_row(programs, moves, pid, now)));
         // Reading a CPU clock is the cheapest check that a process exists, and needs no permission.
-        report.processes.retain(|process| clock::cpu_time_ns(process.pid).is_ok());
+        report
+            .processes
+            .retain(|process| clock::cpu_time_ns(process.pid).is_ok() && !programs.is_frozen(process.pid));
         report.processes.truncate(VIEW_PROCESSES_MAX);
         report
     }
@@ -185,7 +187,8 @@ pub(super) fn estimate_call_waits(processes: &mut [Process], peers: &Peers) {
 fn pids_to_report(programs: &ProcessRegistry) -> Vec<u32> {
     let members = programs.families.away_or_moving().flat_map(Family::pids);
     let others = members.filter(|pid| programs.managed.get(*pid).is_none());
-    let mut pids: Vec<u32> = programs.managed.pids().into_iter().chain(others).collect();
+    let managed = programs.managed.pids().into_iter().filter(|pid| !programs.is_frozen(*pid));
+    let mut pids: Vec<u32> = managed.chain(others).collect();
     if pids.len() > VIEW_PROCESSES_MAX {
         // The list will be truncated, so interleave the users to give each a fair share.
         let mut counts = HashMap::new();

@@ -39,7 +39,7 @@ pub struct InitArgs {
     /// Number of Raft servers: 1, 3 or 5. The first machines that join become servers, and get the cluster's CA key
     #[arg(long, value_name = "N", value_parser = parse_server_count, default_value_t = 3)]
     pub servers: u8,
-    /// Start at an older storage format, so that machines with an earlier release can join: 2 for 0.2.0, or 1 for 0.1
+    /// Start at an older storage format, so that machines with an earlier release can join: 3 for 0.3.0, 2 for 0.2.0, or 1 for 0.1
     /// [default: the newest]
     #[arg(long, value_name = "N", value_parser = storage_formats())]
     pub storage_format: Option<u8>,

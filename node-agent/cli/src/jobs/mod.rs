@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use job_options::Draft;
 use machine::exit::{ExitCode, Failure};
+use machine::reason::ReasonCode;
 use protocol::api::client::Client;
 use protocol::api::job_client::JobClient;
 use protocol::api::jobs::{JobRequest, JobRow};
@@ -126,6 +127,16 @@ pub(super) async fn suspend_jobs(common: &CommonArgs, args: JobListArgs) -> Resu
         let row = agent.find_job(job).await?;
         agent.suspend(&row.id).await?;
         print_status(common, &format!("suspended {}", describe_job(&row)));
+        if let Ok(row) = agent.find_job(&row.id).await
+            && row.unsaved > 0
+        {
+            let why = row.note_parts().into_iter().filter(|part| part.code == ReasonCode::Suspended);
+            let what = format!("job {} has no checkpoint", row.id);
+            warn(
+                common,
+                &Failure::with_texts(ExitCode::Done, what, why.map(String::from).collect::<Vec<_>>()),
+            );
+        }
         Ok(())
     };
     let mut result = Ok(());

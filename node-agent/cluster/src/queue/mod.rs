@@ -87,7 +87,7 @@ pub use share::UserShare;
 pub use spec::check_name;
 pub use spec::{Dependency, ExecEnvironment, Home, JobSpec, OsBytes, ProgramSpec, ResourceLimit, Restart};
 pub use spec_error::SpecError;
-pub use suspension::{SUSPEND_RETRY_MS, SuspendCause, SuspendRequest, Suspension};
+pub use suspension::{KeptTask, SUSPEND_RETRY_MS, SuspendCause, SuspendRequest, Suspension};
 pub use update::{CHANGES_MAX, JobChange};
 pub use usage::{AttemptUsage, RecordedAttempt, UsageRecord};
 
@@ -169,6 +169,9 @@ impl Queue {
             }
             Command::Started { task, attempt, node, pid } => self.set_pid(task, attempt, node, pid)?,
             Command::Ended { task, attempt, node, end, at_unix_ms, usage, claimed_unix_ms } => {
+                if self.end_kept_task((task, attempt, node), &end, at_unix_ms) {
+                    return Ok(Reply::Done);
+                }
                 let job = self.job_of_task_mut(task)?;
                 let running = job.running_claim(task, attempt, node, claimed_unix_ms)?;
                 let will_retry = job.will_retry(running, &end);

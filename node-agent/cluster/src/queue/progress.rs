@@ -69,7 +69,12 @@ impl Queue {
         (task.state, task.marks.suspend_request) = (TaskState::Waiting, None);
         job.retry_queue.insert(id.index);
         job.active_count -= 1;
-        self.release_resources(id);
+        // The frozen processes of a suspended task still have its devices open.
+        if job.tasks[&id.index].suspension().is_some() {
+            self.guest_reservations.release(id);
+        } else {
+            self.release_resources(id);
+        }
         self.running.remove(&id);
         Ok(())
     }
@@ -87,7 +92,8 @@ impl Queue {
         if self.would_exceed_cap(job.owner.uid, &job.spec) {
             return Err(refusal("waiting at its user's cap"));
         }
-        self.devices.choose(node, &job.spec).ok_or_else(|| refusal("waiting for devices"))
+        let kept = self.assigned_devices(id).cloned();
+        kept.or_else(|| self.devices.choose(node, &job.spec)).ok_or_else(|| refusal("waiting for devices"))
     }
 
     /// Records the PID that a task's home reports for a running attempt.

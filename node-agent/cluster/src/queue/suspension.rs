@@ -1,12 +1,16 @@
-//! Tasks that are saved in a checkpoint at their home. They need storage format 3.
+//! Tasks that are frozen or saved at their home. They need storage format 3, and [some](KeptTask) need format 4.
 //!
 //! A suspended task waits like any other, but keeps its attempt, and only its home can claim it again.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
+use transport::wire::added;
 
 use super::progress::stale_error;
-use super::{AttemptEnd, AttemptUsage, Job, Queue, Refused, Task, TaskId, TaskState};
+use super::{AttemptEnd, AttemptUsage, Job, JobSpec, Queue, Refused, Task, TaskId, TaskState};
+use crate::format::{StorageFormat, is_default};
 use crate::membership::NODES_MAX;
 
 /// Why a home suspends a task.
@@ -39,6 +43,47 @@ pub struct Suspension {
     pub run_ms: u64,
     /// The attempt's usage until then.
     pub usage: AttemptUsage,
+    /// What the task's processes keep at its home.
+    #[serde(default, with = "added", skip_serializing_if = "is_default")]
+    pub kept: KeptTask,
+}
+
+/// The state of a suspended task that exists only in its frozen processes. The default is that of a task which is saved
+/// and holds nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptTask {
+    /// Why the task has no checkpoint, so that a reboot would end it. This can name the user's files.
+    pub unsaved_reason: Option<String>,
+    /// Whether it keeps all its memory, and its devices.
+    pub is_only_stopped: bool,
+    /// The memory that its processes have.
+    pub memory_bytes: u64,
+    /// Whether it is only stopped because its owner has asked for that. The queue sets this.
+    pub is_stopped_by_owner: bool,
+}
+
+impl KeptTask {
+    /// Returns the part of a task's reservation of memory that continues.
+    #[must_use]
+    pub fn reserved_bytes(&self, spec: &JobSpec) -> u64 {
+        if self.is_only_stopped { spec.memory_bytes } else { self.memory_bytes.min(spec.memory_bytes) }
+    }
+}
+
+impl Suspension {
+    /// Returns whether the task has a checkpoint.
+    #[must_use]
+    pub fn is_saved(&self) -> bool {
+        self.kept.unsaved_reason.is_none()
+    }
+}
+
+impl JobSpec {
+    /// Returns why its tasks can only be stopped, if that is known in advance.
+    #[must_use]
+    pub fn obstacle_to_saving(&self) -> Option<&'static str> {
+        self.needs_devices().then_some("it holds devices")
+    }
 }
 
 /// The state of a request to suspend a running task.
@@ -135,6 +180,22 @@ impl Job {
         self.indices_to_retry().filter_map(suspension)
     }
 
+    /// Returns whether the time limit of a suspended task runs on. Its owner could otherwise keep memory and devices from
+    /// other users for ever.
+    #[must_use]
+    pub fn counts_time_of(&self, suspension: &Suspension) -> bool {
+        let KeptTask { is_only_stopped, is_stopped_by_owner, .. } = suspension.kept;
+        is_only_stopped
+            && (is_stopped_by_owner || self.held)
+            && !self.marks.is_held_by_root
+            && self.owner.uid != 0
+    }
+
+    /// Returns whether a suspended task keeps all its memory and devices.
+    pub(super) fn has_stopped_task(&self) -> bool {
+        self.suspended_tasks().any(|(_, suspension)| suspension.kept.is_only_stopped)
+    }
+
     /// Holds the job, and asks the homes of its running tasks to suspend them.
     pub(super) fn request_suspension(&mut self, uid: u32) {
         self.held = true;
@@ -157,8 +218,13 @@ impl Job {
 impl Queue {
     /// Iterates over the suspended tasks of one home.
     pub fn tasks_suspended_at(&self, node: NodeId) -> impl Iterator<Item = TaskId> {
-        let all = self.unfinished_jobs().flat_map(|job| job.suspended_tasks());
-        all.filter(move |(_, suspension)| suspension.node == node).map(|(id, _)| id)
+        self.suspended_tasks().filter(move |(.., suspension)| suspension.node == node).map(|(id, ..)| id)
+    }
+
+    /// Iterates over all suspended tasks.
+    pub fn suspended_tasks(&self) -> impl Iterator<Item = (TaskId, &Arc<Job>, &Suspension)> {
+        self.unfinished_jobs()
+            .flat_map(|job| job.suspended_tasks().map(move |(id, suspension)| (id, job, suspension)))
     }
 
     /// Returns why a running task can never be suspended, as far as the queue knows.
@@ -166,11 +232,11 @@ impl Queue {
     pub fn obstacle_to_suspension(&self, id: TaskId) -> Option<&'static str> {
         let spec = &self.job(id.job)?.spec;
         let obstacles = [
-            (spec.needs_devices(), "it holds devices"),
-            (spec.options.console_port.is_some(), "it is interactive"),
-            (self.guest_reservation(id).is_some(), "its memory is reserved at another node"),
+            spec.obstacle_to_saving().filter(|_| self.format < StorageFormat::V4),
+            spec.options.console_port.is_some().then_some("it is interactive"),
+            self.guest_reservation(id).map(|_| "its memory is reserved at another node"),
         ];
-        obstacles.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
+        obstacles.into_iter().flatten().next()
     }
 
     /// Lets a running task wait. A cancelled or requeued one is refused, because its home must report its end.
@@ -187,6 +253,11 @@ impl Queue {
         }
         suspension.usage.guest_cpu_ms.truncate(NODES_MAX);
         suspension.resume_error = suspension.resume_error.map(|reason| job.truncated_reason(reason));
+        suspension.kept.unsaved_reason =
+            suspension.kept.unsaved_reason.map(|reason| job.truncated_reason(reason));
+        suspension.kept.is_stopped_by_owner = suspension.kept.is_only_stopped
+            && suspension.cause == SuspendCause::Request
+            && !job.marks.is_held_by_root;
         job.held |= suspension.resume_error.is_some();
         self.charge_attempt(id, suspension.at_unix_ms);
         let task = self.job_of_task_mut(id)?.tasks.entry(id.index).or_default();
@@ -212,7 +283,24 @@ impl Queue {
         Ok(())
     }
 
-    /// Ends the attempts of a job's suspended tasks that are cancelled or requeued. They have no process to stop.
+    /// Ends an attempt whose home reports its end while it is suspended. Returns false for any other attempt.
+    pub(super) fn end_kept_task(
+        &mut self,
+        (id, attempt, node): (TaskId, u32, NodeId),
+        end: &AttemptEnd,
+        at_unix_ms: u64,
+    ) -> bool {
+        let Some(job) = self.job(id.job).filter(|_| self.format >= StorageFormat::V4) else { return false };
+        let is_reported =
+            |task: &&Task| task.attempt == attempt && task.suspension().is_some_and(|it| it.node == node);
+        let Some(task) = job.stored_task(id.index).filter(is_reported) else { return false };
+        let (will_retry, end) =
+            (job.will_retry(task, end), end.clone().with_truncated_reason(job.task_count()));
+        self.end_suspended_task(id, end, will_retry, Some(at_unix_ms));
+        true
+    }
+
+    /// Ends the attempts of a job's suspended tasks that are cancelled or requeued. Their homes kill the frozen processes.
     pub(super) fn end_unwanted_suspensions(&mut self, id: u64, at_unix_ms: Option<u64>) {
         let Some(job) = self.job(id).cloned() else { return };
         let end = AttemptEnd::Signal(SIGKILL);

@@ -100,6 +100,9 @@ impl Queue {
                     if uid != 0 && job.running_count() > 0 {
                         return Err(only_root("extend the time limit of the running"));
                     }
+                    if uid != 0 && job.has_stopped_task() {
+                        return Err(only_root("extend the time limit of the stopped"));
+                    }
                     self.settings.rules.check_time_limit(uid, limit_ms).map_err(invalid)?;
                 }
                 job.spec.time_limit_ms = limit_ms;
@@ -112,6 +115,9 @@ impl Queue {
             JobChange::HoldAsRoot if uid != 0 => return Err(only_root("place such a hold on")),
             JobChange::Begin(_) | JobChange::HoldAsRoot if job.waiting_count() == 0 => {
                 return Err(Refused::NoWaitingTasks { job: id });
+            }
+            JobChange::Begin(_) if uid != 0 && job.has_stopped_task() => {
+                return Err(only_root("defer the stopped"));
             }
             JobChange::Begin(unix_ms) => job.spec.options.begin_unix_ms = Some(unix_ms),
             JobChange::HoldAsRoot => (job.held, job.marks.is_held_by_root) = (true, true),

@@ -3,10 +3,10 @@
 use std::cmp::Reverse;
 
 use cluster::StorageFormat;
-use cluster::queue::{Home, Job, JobSpec, Queue, ResourceLimit, TaskId};
+use cluster::queue::{Job, JobSpec, Queue, ResourceLimit, TaskId};
 use transport::NodeId;
 
-use super::{NodeCapacity, Reach, WaitReason, cores, find_home};
+use super::{NodeCapacity, Reach, SuspendedAt, WaitReason, cores, find_home};
 
 /// The reservations of memory on one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -96,13 +96,11 @@ impl NodeCapacity {
 pub fn find_task_place(
     queue: &Queue,
     job: &Job,
-    suspended_at: Option<NodeId>,
+    suspended_at: Option<SuspendedAt>,
     nodes: &[NodeCapacity],
 ) -> Result<Place, WaitReason> {
-    let Some(home) = suspended_at else { return find_place(queue, job, nodes) };
-    let name = nodes.iter().find(|node| node.id == home).map(|node| node.name.clone());
-    let spec = JobSpec { home: Home::Node(name.unwrap_or_default()), ..job.spec.clone() };
-    find_home(&spec, nodes).map(|home| Place { home, guest: None })
+    let Some(suspended) = suspended_at else { return find_place(queue, job, nodes) };
+    suspended.check_home(&job.spec, nodes).map(|home| Place { home, guest: None })
 }
 
 /// Chooses the home of a task and, if that lacks the memory, a guest. Reserves nothing.

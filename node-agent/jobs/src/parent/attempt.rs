@@ -1,14 +1,16 @@
 //! Runs one attempt from its start or resumption until it has ended or is suspended, and records that.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::future::pending;
 use std::io;
+use std::os::fd::OwnedFd;
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use checkpoint::restore::GuessedFiles;
-use cluster::queue::AttemptEnd;
+use cluster::queue::{AttemptEnd, KeptTask};
 use futures::future::join_all;
 use machine::clock::unix_ms;
 use machine::losses::LossReportFile;
@@ -18,7 +20,8 @@ use migration::arrive::cgroups::{ChargedMemory, TaskCgroup};
 use tokio::signal::unix;
 use tokio::time::{sleep, timeout};
 
-use super::copy::copy_output;
+use super::copy::{CopyProgress, copy_output};
+use super::kept::{Keeper, KeptProcesses, ThawError, Wakeup, lost_with_helper};
 use super::link::{DONE_MESSAGE, IDLE_MESSAGE, RUNNING_MESSAGE};
 use super::resume::{RestoreFailure, ResumeError, Resumption};
 use super::signals::{ParentSignals, lost_in_shutdown};
@@ -28,10 +31,11 @@ use super::suspend::Suspender;
 use super::time_limit::TimeLimit;
 use crate::launch::Launch;
 use crate::output::{self, OutputWriter};
-use crate::record::{FinalStatus, RecordLock, SuspendedAttempt, TaskRecord};
+use crate::record::{FinalStatus, Mark, RecordLock, StartedProcess, SuspendedAttempt, TaskRecord};
 use crate::script::AttemptScript;
 use crate::shutdown::ShutdownMark;
-use crate::usage::HomeUsage;
+use crate::tree;
+use crate::usage::{HomeUsage, ReapedUsage};
 
 /// How an attempt gets its program.
 pub(super) enum Beginning {
@@ -133,6 +137,18 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
         signals: &mut ParentSignals,
     ) -> Option<Stretch> {
         let Attempt { record, launch, parent, cgroup, .. } = *self;
+        if !earlier.is_saved() {
+            self.write_status_durably(lock, &earlier.ended(lost_with_helper())).await;
+            return None;
+        }
+        if record.has_mark(Mark::Disturbed) {
+            // Another user can cause this, so it comes with a receipt, like a guess.
+            let receipt = earlier.guesses_receipt.clone().unwrap_or_default();
+            let failed = earlier.failed(DISTURBED_REASON.into(), Some(receipt));
+            self.write_with_retry(|record| record.write_suspended(lock, &failed)).await;
+            self.write_with_retry(|record| record.set_mark_durably(Mark::Disturbed, false)).await;
+            return None;
+        }
         // A failure holds the job, so a further try shows that its owner has released it.
         let guessed =
             earlier.guesses_receipt.as_deref().map_or(GuessedFiles::Refuse, GuessedFiles::OmitReported);
@@ -148,12 +164,8 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
             }
             Err(ResumeError::Interrupted) => {}
             Err(ResumeError::Failed(RestoreFailure { reason, guesses_receipt })) => {
-                let failed = SuspendedAttempt {
-                    number: earlier.number + 1,
-                    resume_error: Some(reason),
-                    guesses_receipt,
-                    ..earlier
-                };
+                let failed =
+                    SuspendedAttempt { kept: KeptTask::default(), ..earlier.failed(reason, guesses_receipt) };
                 self.write_with_retry(|record| record.write_suspended(lock, &failed)).await;
             }
             Err(ResumeError::Ended(end)) => self.write_status_durably(lock, &earlier.ended(end)).await,
@@ -163,7 +175,7 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
 
     async fn supervise(
         &self,
-        lock: RecordLock,
+        mut lock: RecordLock,
         stretch: Stretch,
         losses: LossReportFile,
         exits: unix::Signal,
@@ -174,22 +186,24 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
         let (RunningProgram { started, outputs, gate, .. }, launch) = (program, self.launch);
         let pipes = outputs.each_ref().map(|pipe| FileId::of_link(procfs::fd_path(pipe)));
         let cgroup = started.cgroup.clone();
-        let mut supervisor = Supervisor::new(started, self.pinned_record.clone(), exits);
-        let dropped = Arc::new(AtomicU64::new(earlier.as_ref().map_or(0, |earlier| earlier.dropped_bytes)));
+        let mut supervisor = Supervisor::new(started, self.pinned_record.clone(), losses, exits);
+        let progress = CopyProgress::new(earlier.as_ref().map_or(0, |earlier| earlier.dropped_bytes));
+        // A copier closes its pipe only once that is empty and has no writer, so closing these never waits for a lock.
+        let open_pipes: Vec<OwnedFd> = outputs.iter().flat_map(|pipe| pipe.get_ref().try_clone()).collect();
         let copies = outputs.into_iter().zip(writers);
         let mut copies = join_all(
-            copies.map(|(output, writer)| tokio::spawn(copy_output(output, writer, Arc::clone(&dropped)))),
+            copies.map(|(output, writer)| tokio::spawn(copy_output(output, writer, Arc::clone(&progress)))),
         );
-        let mut start_failure = None;
+        let start_failure = Cell::new(None);
         let report = async || (self.notify_agent)(RUNNING_MESSAGE).await;
-        let report_start = async {
+        let mut report_start = pin!(async {
             sleep(START_REPORT_DELAY).await;
             report().await;
             if let Some(gate) = gate {
-                start_failure = gate.open(&self.pinned_record, launch).await.err();
+                start_failure.set(gate.open(&self.pinned_record, launch).await.err());
             }
             pending::<Outcome>().await
-        };
+        });
         let first_start = earlier.as_ref().map_or(started_unix_ms, |earlier| earlier.usage.started_unix_ms);
         let suspender = || Suspender {
             record: self.record.clone(),
@@ -197,53 +211,72 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
             pipes,
             started_unix_ms: first_start,
         };
-        let outcome = tokio::select! {
-            // A gate sends its failure before it exits.
-            biased;
-            never = report_start => never,
-            outcome = supervisor.wait_for_program(&mut time_limit, losses, signals, suspender, &report) => outcome,
+        let usage_with = |reaped: ReapedUsage| {
+            let usage = HomeUsage::ending_now(started_unix_ms, reaped);
+            earlier.as_ref().map_or(usage, |earlier| usage.continuing(earlier.usage))
         };
-        let usage = HomeUsage::ending_now(started_unix_ms, supervisor.usage());
-        let usage = earlier.as_ref().map_or(usage, |earlier| usage.continuing(earlier.usage));
-        let end = match outcome {
-            Outcome::Ended(end) => {
-                start_failure.filter(|_| matches!(end, AttemptEnd::Exit(_))).unwrap_or(end)
-            }
-            Outcome::Suspended(cause) => {
-                let ((run_ms, is_warned), number) =
-                    (time_limit.progress(), earlier.map_or(1, |earlier| earlier.number + 1));
-                // Only a process outside the job can still have the pipes.
-                let _ = timeout(SUSPENDED_DRAIN_TIMEOUT, copies).await;
-                let dropped_bytes = dropped.load(Ordering::Relaxed);
-                let suspended = SuspendedAttempt {
-                    number,
-                    cause,
-                    resume_error: None,
-                    guesses_receipt: None,
-                    run_ms,
-                    is_warned,
-                    dropped_bytes,
-                    usage,
-                };
-                self.write_with_retry(|record| {
-                    output::sync(record.dir()).and_then(|()| record.write_suspended(&lock, &suspended))
-                })
-                .await;
-                drop(lock);
+        let mut suspensions = earlier.as_ref().map_or(0, |earlier| earlier.number);
+        let end = loop {
+            let outcome = tokio::select! {
+                // A gate sends its failure before it exits.
+                biased;
+                never = &mut report_start => never,
+                outcome = supervisor.wait_for_program(&mut time_limit, signals, &suspender, &report) => outcome,
+            };
+            let (cause, kept) = match outcome {
+                Outcome::Ended(end) => {
+                    break start_failure.take().filter(|_| matches!(end, AttemptEnd::Exit(_))).unwrap_or(end);
+                }
+                Outcome::Saved(cause) => (cause, None),
+                Outcome::Frozen(cause, kept) => (cause, Some(kept)),
+            };
+            let ((run_ms, is_warned), began) = (time_limit.progress(), Instant::now());
+            let frozen = tree::task_processes(supervisor.program(), began);
+            let usage = usage_with(supervisor.usage().with_unreaped(&frozen));
+            // Only a process outside the job can still write to the pipes.
+            let _ = timeout(SUSPENDED_DRAIN_TIMEOUT, progress.wait_until_stored(&open_pipes)).await;
+            let suspended = SuspendedAttempt {
+                number: suspensions + 1,
+                cause,
+                resume_error: None,
+                guesses_receipt: None,
+                run_ms,
+                is_warned,
+                dropped_bytes: progress.dropped_bytes(),
+                usage,
+                kept: kept.as_ref().map(|kept| kept.state.clone()).unwrap_or_default(),
+            };
+            self.write_with_retry(|record| {
+                output::sync(record.dir()).and_then(|()| record.write_suspended(&lock, &suspended))
+            })
+            .await;
+            drop(lock);
+            time_limit.discount(began.elapsed());
+            let resumed = match kept {
+                Some(kept) => {
+                    self.keep(kept, suspended, supervisor.program(), &mut time_limit, signals).await
+                }
+                None => None,
+            };
+            let Some(resumed) = resumed else {
                 (self.notify_agent)(DONE_MESSAGE).await;
                 return None;
-            }
+            };
+            (lock, suspensions) = resumed;
+            report().await;
         };
+        drop(open_pipes);
+        let usage = usage_with(supervisor.usage());
         if end == AttemptEnd::TimeLimit && launch.setting.has_slurm_variables {
             output::redirected::report_time_limit(launch).await;
         }
-        let is_long = started_at.elapsed() >= SYNCED_RUN_TIME_MIN || earlier.is_some();
+        let is_long = started_at.elapsed() >= SYNCED_RUN_TIME_MIN || suspensions > 0;
         let end = self.check_exit(end, is_long, signals).await;
         // The program's output is already in the pipes, but leftover processes may keep them open for a long time.
         let drained = timeout(OUTPUT_DRAIN_TIMEOUT, &mut copies).await.ok();
-        let (dropped_bytes, has_leftovers) = (dropped.load(Ordering::Relaxed), supervisor.has_processes());
+        let (dropped_bytes, has_leftovers) = (progress.dropped_bytes(), supervisor.has_processes());
         let leaves_nothing =
-            !has_leftovers && earlier.is_none() && matches!(drained.as_deref(), Some([Ok(0), Ok(0)]));
+            !has_leftovers && suspensions == 0 && matches!(drained.as_deref(), Some([Ok(0), Ok(0)]));
         // Files that a task has left on tmpfs would count against the next one in its cgroup.
         let has_left_memory =
             || cgroup.as_deref().and_then(ChargedMemory::read).is_some_and(|left| left.shared_bytes > 0);
@@ -270,6 +303,56 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
         supervisor.wait_for_descendants(time_limit).await;
         if drained.is_none() {
             copies.await;
+        }
+        None
+    }
+
+    /// Keeps the processes of a suspension that is recorded. If they continue, it returns the record's lock and the number of
+    /// suspensions so far. Otherwise they are gone, and the attempt is saved or has a result.
+    async fn keep(
+        &self,
+        mut kept: KeptProcesses,
+        mut suspended: SuspendedAttempt,
+        program: &StartedProcess,
+        time_limit: &mut TimeLimit,
+        signals: &mut ParentSignals,
+    ) -> Option<(RecordLock, u32)> {
+        let keeper = Keeper { record: &self.pinned_record, program, launch: self.launch };
+        // The agent takes an unsaved attempt for lost as soon as the checkpoint is unlocked, so that lasts until the end.
+        let (end, _checkpoint) = loop {
+            (self.notify_agent)(RUNNING_MESSAGE).await;
+            let lock = match keeper.wait(&mut kept, time_limit, signals).await {
+                Wakeup::Resume(lock) => lock,
+                Wakeup::Discard(lost) => {
+                    break (Some(lost).filter(|_| !suspended.is_saved()), keeper.kill(kept).await);
+                }
+                Wakeup::End(end) => break (Some(end), keeper.kill(kept).await),
+            };
+            // An agent of release 0.3.0 may have counted a failed restore as another suspension.
+            suspended = self.pinned_record.suspended().ok().flatten().unwrap_or(suspended);
+            let began = Instant::now();
+            let thawed = keeper.thaw(&lock, kept).await;
+            time_limit.discount(began.elapsed());
+            match thawed {
+                Ok(()) => return Some((lock, suspended.number)),
+                Err(ThawError::Failed(still_kept, reason)) => {
+                    (kept, suspended) = (still_kept, suspended.failed(reason, None));
+                    self.write_with_retry(|record| record.write_suspended(&lock, &suspended)).await;
+                }
+                Err(ThawError::Died(checkpoint)) => {
+                    tree::kill_after(program, Duration::ZERO).await;
+                    break ((!suspended.is_saved()).then(lost_with_helper), checkpoint);
+                }
+                Err(ThawError::Lost(reason)) => {
+                    tree::kill_after(program, Duration::ZERO).await;
+                    self.write_status_durably(&lock, &suspended.ended(AttemptEnd::Lost { reason })).await;
+                    return None;
+                }
+            }
+        };
+        let (end, lock) = (end?, keeper.lock().await?);
+        if !keeper.has_ended() {
+            self.write_status_durably(&lock, &suspended.ended(end)).await;
         }
         None
     }
@@ -325,6 +408,9 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
     }
 }
 
+const DISTURBED_REASON: &str = "a signal, a connection or other input has reached it during its suspension, and its \
+    checkpoint lacks that; resume again to continue without it";
+
 /// How long a program runs before the agent is notified. A shorter one is never managed, and costs no commit of its PID.
 const START_REPORT_DELAY: Duration = Duration::from_millis(20);
 
@@ -334,7 +420,7 @@ const SYNCED_RUN_TIME_MIN: Duration = Duration::from_secs(1);
 /// Time allowed for draining the output pipes after the program has exited.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The same after a suspension, which would lose what is left in them.
+/// The same after a suspension, because a restore would lose what is left in them.
 const SUSPENDED_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 const STATUS_WRITE_RETRY_MIN: Duration = Duration::from_millis(100);

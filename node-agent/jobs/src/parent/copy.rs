@@ -6,9 +6,10 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
+use std::time::Duration;
 
 use machine::procfs;
 use rustix::buffer::spare_capacity;
@@ -16,19 +17,47 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::oneshot;
+use tokio::time::sleep;
 
 use crate::output::OutputWriter;
 
-/// Stores one stream of the program until its end, and returns its length. Bytes that cannot be stored are added to
-/// `dropped`.
+/// The state of the copying of an attempt's streams.
+#[derive(Debug)]
+pub(super) struct CopyProgress {
+    dropped_bytes: AtomicU64,
+    /// The number of streams from which bytes have been read, and not stored yet.
+    busy_count: AtomicU32,
+}
+
+impl CopyProgress {
+    pub(super) fn new(dropped_bytes: u64) -> Arc<CopyProgress> {
+        Arc::new(CopyProgress { dropped_bytes: dropped_bytes.into(), busy_count: 0.into() })
+    }
+
+    /// Returns the number of bytes that could not be stored.
+    pub(super) fn dropped_bytes(&self) -> u64 {
+        self.dropped_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Waits until all that has been written to the pipes is stored.
+    pub(super) async fn wait_until_stored(&self, pipes: &[OwnedFd]) {
+        while pipes.iter().any(|pipe| events(pipe, Some(&Timespec::default())).contains(PollFlags::IN))
+            || self.busy_count.load(Ordering::SeqCst) > 0
+        {
+            sleep(STORED_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Stores one stream of the program until its end, and returns its length.
 pub(super) async fn copy_output(
     pipe: AsyncFd<OwnedFd>,
     writer: OutputWriter,
-    dropped: Arc<AtomicU64>,
+    progress: Arc<CopyProgress>,
 ) -> usize {
-    let mut copier = Copier { writer, dropped, buffer: Vec::new(), total: 0 };
+    let mut copier = Copier { writer, progress, buffer: Vec::new(), total: 0 };
     while let Ok(mut ready) = pipe.readable().await {
-        let events = pending_events(pipe.get_ref());
+        let events = events(pipe.get_ref(), Some(&Timespec::default()));
         if events.contains(PollFlags::IN) {
             match CopyThread::spawn() {
                 Ok(thread) => return thread.copy(pipe.into_inner(), copier).await,
@@ -46,15 +75,15 @@ pub(super) async fn copy_output(
 }
 
 /// Polls a pipe, which does not take its lock.
-fn pending_events(pipe: &OwnedFd) -> PollFlags {
+fn events(pipe: &OwnedFd, timeout: Option<&Timespec>) -> PollFlags {
     let mut polled = [PollFd::new(pipe, PollFlags::IN)];
-    while poll(&mut polled, Some(&Timespec::default())) == Err(Errno::INTR) {}
+    while poll(&mut polled, timeout) == Err(Errno::INTR) {}
     polled[0].revents()
 }
 
 struct Copier {
     writer: OutputWriter,
-    dropped: Arc<AtomicU64>,
+    progress: Arc<CopyProgress>,
     buffer: Vec<u8>,
     total: usize,
 }
@@ -62,11 +91,19 @@ struct Copier {
 impl Copier {
     /// Waits for output and stores it. Returns false at the end of the stream.
     fn copy_once(&mut self, pipe: &OwnedFd) -> bool {
+        events(pipe, None);
+        self.progress.busy_count.fetch_add(1, Ordering::SeqCst);
+        let has_more = self.read_and_store(pipe);
+        self.progress.busy_count.fetch_sub(1, Ordering::SeqCst);
+        has_more
+    }
+
+    fn read_and_store(&mut self, pipe: &OwnedFd) -> bool {
         self.buffer.clear();
         self.buffer.reserve(BUFFER_BYTES);
         match rustix::io::read(pipe, spare_capacity(&mut self.buffer)) {
             Ok(length @ 1..) => {
-                self.dropped.fetch_add(self.writer.write(&self.buffer), Ordering::Relaxed);
+                self.progress.dropped_bytes.fetch_add(self.writer.write(&self.buffer), Ordering::Relaxed);
                 self.total += length;
                 true
             }
@@ -106,5 +143,7 @@ impl CopyThread {
         total
     }
 }
+
+const STORED_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 const BUFFER_BYTES: usize = 64 << 10;

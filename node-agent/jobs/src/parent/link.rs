@@ -73,7 +73,7 @@ impl Link {
 /// Message from the agent: the program may start.
 pub(super) const PERMIT_MESSAGE: &[u8] = b"go";
 
-/// Message from a job's parent: the program is running.
+/// Message from a job's parent: the program is running, or is frozen. Further messages follow.
 pub(super) const RUNNING_MESSAGE: &[u8] = b"running";
 
 /// Last message from a job's parent: it has recorded the result, or has found that it must not start the program.

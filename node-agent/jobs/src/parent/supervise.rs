@@ -14,6 +14,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::kept::KeptProcesses;
 use super::signals::ParentSignals;
 use super::suspend::{SuspendError, Suspender};
 use super::time_limit::TimeLimit;
@@ -29,13 +30,16 @@ pub(super) struct Supervisor {
     /// The reaper task, which finishes when the parent has no children left.
     reaper: JoinHandle<()>,
     usage: watch::Receiver<ReapedUsage>,
+    /// It exists until the attempt ends.
+    losses: Option<LossReportFile>,
 }
 
 /// Why an attempt has stopped running.
 pub(super) enum Outcome {
     Ended(AttemptEnd),
     /// Its checkpoint is complete, and its processes are gone.
-    Suspended(SuspendCause),
+    Saved(SuspendCause),
+    Frozen(SuspendCause, KeptProcesses),
 }
 
 /// The reason why the whole process tree must be terminated.
@@ -48,19 +52,23 @@ enum StopReason {
 
 impl Supervisor {
     /// Creates the supervisor and starts reaping the children of the job's parent. `exits` receives SIGCHLD.
-    pub(super) fn new(started: StartedProcess, record: TaskRecord, exits: unix::Signal) -> Supervisor {
+    pub(super) fn new(
+        started: StartedProcess,
+        record: TaskRecord,
+        losses: LossReportFile,
+        exits: unix::Signal,
+    ) -> Supervisor {
         let (sender, program_end) = oneshot::channel();
         let (usage_sender, usage) = watch::channel(ReapedUsage::default());
         let reaper = tokio::spawn(reap_children(started.pid, sender, usage_sender, exits));
-        Supervisor { program: started, record, program_end, reaper, usage }
+        Supervisor { program: started, record, program_end, reaper, usage, losses: Some(losses) }
     }
 
-    /// Waits for the attempt to end or to be suspended. Unless the program exited by itself, its whole tree is gone by
-    /// then. `on_refusal` is called when a suspension has been refused.
+    /// Waits for the attempt to end or to be suspended. Unless the program has exited by itself or is frozen, its whole
+    /// tree is gone by then. `on_refusal` is called when a suspension has been refused.
     pub(super) async fn wait_for_program(
         &mut self,
         time_limit: &mut TimeLimit,
-        losses: LossReportFile,
         signals: &mut ParentSignals,
         suspender: impl Fn() -> Suspender,
         on_refusal: impl AsyncFn(),
@@ -80,7 +88,7 @@ impl Supervisor {
             }
             let shutdown = signals.shutdown_end().await.map(StopReason::FoundByParent);
             time_limit.update(&self.record);
-            let stop = self.reason_to_stop(time_limit, &losses).or(shutdown);
+            let stop = self.reason_to_stop(time_limit).or(shutdown);
             if stop.is_some() || exit.is_some() {
                 break stop;
             }
@@ -89,14 +97,18 @@ impl Supervisor {
             }
             let Some(cause) = self.record.suspend_request() else { continue };
             let began = Instant::now();
-            match (suspender().suspend(&self.program, cause).await, losses.first_reason()) {
-                (_, Some(reason)) => break Some(StopReason::FoundByParent(AttemptEnd::Lost { reason })),
-                (Ok(()), _) => {
+            match (suspender().suspend(&self.program, cause).await, self.loss()) {
+                (_, Some(lost)) => break Some(StopReason::FoundByParent(lost)),
+                (Ok(Some(kept)), _) => {
+                    time_limit.discount(began.elapsed());
+                    return Outcome::Frozen(cause, kept);
+                }
+                (Ok(None), _) => {
                     time_limit.discount(began.elapsed());
                     // Only the helper, and the init of a PID namespace, are left.
                     tree::kill_after(&self.program, SIGTERM_GRACE_PERIOD).await;
                     let _ = timeout(STOP_POLL_INTERVAL, &mut self.reaper).await;
-                    return Outcome::Suspended(cause);
+                    return Outcome::Saved(cause);
                 }
                 (Err(SuspendError::Interrupted), _) => {
                     let reason = "the process that was suspending it has died".into();
@@ -110,21 +122,16 @@ impl Supervisor {
                 }
             }
         };
-        Outcome::Ended(self.finish(stop, exit.and_then(Result::ok), losses).await)
+        Outcome::Ended(self.finish(stop, exit.and_then(Result::ok)).await)
     }
 
     /// Terminates the tree if there is a reason to stop, and returns the attempt's result.
-    async fn finish(
-        &self,
-        stop: Option<StopReason>,
-        exit: Option<AttemptEnd>,
-        losses: LossReportFile,
-    ) -> AttemptEnd {
+    async fn finish(&mut self, stop: Option<StopReason>, exit: Option<AttemptEnd>) -> AttemptEnd {
         if let Some(StopReason::FoundByParent(_)) = stop {
             tree::ask_to_terminate(&self.program).await;
         }
         // A warden that has reported a loss holds the lost process until this file is gone.
-        drop(losses);
+        self.losses = None;
         match stop {
             Some(StopReason::FoundByParent(end)) => {
                 tree::kill_after(&self.program, SIGTERM_GRACE_PERIOD).await;
@@ -144,6 +151,10 @@ impl Supervisor {
         exit.unwrap_or_else(|| AttemptEnd::Lost {
             reason: "the job's parent could not wait for the program".into(),
         })
+    }
+
+    pub(super) fn program(&self) -> &StartedProcess {
+        &self.program
     }
 
     /// Returns the usage of the processes that have been reaped so far.
@@ -183,12 +194,17 @@ impl Supervisor {
         }
     }
 
-    fn reason_to_stop(&self, time_limit: &TimeLimit, losses: &LossReportFile) -> Option<StopReason> {
+    fn loss(&self) -> Option<AttemptEnd> {
+        self.losses.as_ref()?.first_reason().map(|reason| AttemptEnd::Lost { reason })
+    }
+
+    fn reason_to_stop(&self, time_limit: &TimeLimit) -> Option<StopReason> {
         if self.record.is_stop_requested() {
             return Some(StopReason::RequestedByAgent);
         }
-        let lost = losses.first_reason().map(|reason| AttemptEnd::Lost { reason });
-        lost.or(time_limit.has_expired().then_some(AttemptEnd::TimeLimit)).map(StopReason::FoundByParent)
+        self.loss()
+            .or(time_limit.has_expired().then_some(AttemptEnd::TimeLimit))
+            .map(StopReason::FoundByParent)
     }
 }
 

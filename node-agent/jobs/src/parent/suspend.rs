@@ -1,4 +1,4 @@
-//! Saves the process tree of an attempt in its record, and kills it.
+//! Saves the process tree of an attempt in its record, and keeps it frozen or kills it.
 
 use std::fs::File;
 use std::io;
@@ -10,16 +10,18 @@ use std::time::{Duration, Instant};
 use checkpoint::Progress;
 use checkpoint::caller::HELPER_SUBCOMMAND;
 use checkpoint::link::Link;
-use checkpoint::save::{self, Destination, ExpectedProcess, JobScope, Order};
-use cluster::queue::SuspendCause;
+use checkpoint::save::kept::KeptTree;
+use checkpoint::save::{self, Destination, ExpectedProcess, JobScope, Order, Saves};
+use cluster::queue::{KeptTask, SuspendCause};
 use machine::pid::LocalPid;
 use machine::runs::FileId;
 use machine::sys::pidfd;
 use tokio::task::spawn_blocking;
 
+use super::kept::KeptProcesses;
 use crate::launch::Launch;
 use crate::quota::check_checkpoint_size;
-use crate::record::{StartedProcess, TaskRecord};
+use crate::record::{Keeping, Mark, StartedProcess, TaskRecord};
 
 /// Suspends the program of one attempt.
 #[derive(Clone)]
@@ -36,25 +38,74 @@ pub(super) struct Suspender {
 pub(super) enum SuspendError {
     /// The program continues.
     Refused(String),
-    /// The helper has died while it was killing the processes.
+    /// The helper has died while it was killing the processes, or releasing their memory.
     Interrupted,
 }
 
 impl Suspender {
-    /// Writes the checkpoint, and kills the processes once it is safely on the disk.
+    /// Carries out the request in the record. Returns the processes, unless they have been killed or cannot run any more.
     pub(super) async fn suspend(
         &self,
         program: &StartedProcess,
         cause: SuspendCause,
-    ) -> Result<(), SuspendError> {
+    ) -> Result<Option<KeptProcesses>, SuspendError> {
         let (suspender, program) = (self.clone(), program.clone());
-        let saved = spawn_blocking(move || suspender.save(&program, cause))
+        let saved = spawn_blocking(move || suspender.save_most(&program, cause))
             .await
             .unwrap_or(Err(SuspendError::Interrupted));
         saved.inspect_err(|_| self.record.remove_checkpoint())
     }
 
-    fn save(&self, program: &StartedProcess, cause: SuspendCause) -> Result<(), SuspendError> {
+    /// Saves as much as the program allows, and the request.
+    fn save_most(
+        &self,
+        program: &StartedProcess,
+        cause: SuspendCause,
+    ) -> Result<Option<KeptProcesses>, SuspendError> {
+        let choices: &[Saves] = match self.record.requested_keeping() {
+            None => return self.save(program, cause, None).map(|_| None),
+            Some(Keeping::IfSaved) => &[Saves::Everything],
+            Some(Keeping::Always) => &[Saves::Everything, Saves::Memory, Saves::Nothing],
+            Some(Keeping::Unsaved) => &[Saves::Nothing],
+        };
+        let mut refusals = Vec::new();
+        for saves in choices.iter().copied() {
+            let (link, checkpoint) = match self.save(program, cause, Some(saves)) {
+                Err(SuspendError::Refused(reason)) => {
+                    refusals.push(reason);
+                    continue;
+                }
+                result => result?,
+            };
+            let tree = match KeptTree::new(link, &patience(&self.record, &self.launch)) {
+                Ok(tree) => tree,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot keep the processes of a suspended job");
+                    // Nothing has checked for input since the processes were frozen.
+                    let is_saved = saves == Saves::Everything
+                        && self.record.set_mark_durably(Mark::Disturbed, true).is_ok();
+                    return if is_saved { Ok(None) } else { Err(SuspendError::Interrupted) };
+                }
+            };
+            let state = KeptTask {
+                unsaved_reason: (saves != Saves::Everything)
+                    .then(|| refusals.into_iter().next().unwrap_or_default()),
+                is_only_stopped: saves == Saves::Nothing,
+                memory_bytes: Some(tree.memory_bytes).filter(|bytes| *bytes >= KEPT_BYTES_MIN).unwrap_or(0),
+                ..KeptTask::default()
+            };
+            return Ok(Some(KeptProcesses { tree, checkpoint, state }));
+        }
+        Err(SuspendError::Refused(refusals.pop().unwrap_or_default()))
+    }
+
+    /// Returns the link to the helper, and the locked file.
+    fn save(
+        &self,
+        program: &StartedProcess,
+        cause: SuspendCause,
+        keeps: Option<Saves>,
+    ) -> Result<(Link, File), SuspendError> {
         let refused = |error: io::Error| SuspendError::Refused(format!("its home cannot save it: {error}"));
         let file = self.record.create_checkpoint(self.launch.owner.uid).map_err(refused)?;
         // A signal that arrives during the commit is lost, so nothing slow is left for it.
@@ -65,7 +116,7 @@ impl Suspender {
             pipes: self.pipes,
             memory_limit_bytes: self.launch.setting.memory_limit_bytes(),
             precedes_reboot: cause == SuspendCause::Drain,
-            is_last_chance: cause == SuspendCause::Shutdown,
+            keeps,
         };
         let order = Order {
             program: LocalPid::new(program.pid),
@@ -77,7 +128,7 @@ impl Suspender {
         let mut destination =
             RecordFile { suspender: self, file, helper, began: Instant::now(), is_committed: false };
         match save::save(&link, &order, &mut destination, "") {
-            Ok(_) => Ok(()),
+            Ok(_) => Ok((link, destination.file)),
             Err(_) if destination.is_committed => Err(SuspendError::Interrupted),
             Err(failure) => {
                 Err(SuspendError::Refused(failure.why.join("; ").chars().take(REASON_CHARS_MAX).collect()))
@@ -139,6 +190,16 @@ impl Destination for RecordFile<'_> {
     }
 }
 
+/// Returns a check that fails once a step which begins now has taken too long, or the attempt is to be stopped.
+pub(super) fn patience(record: &TaskRecord, launch: &Launch) -> impl Fn() -> io::Result<()> + Send + use<> {
+    let (record, timeout, began) = (record.clone(), transfer_timeout(launch), Instant::now());
+    move || match timeout {
+        Some(timeout) if began.elapsed() > timeout => Err(io::ErrorKind::TimedOut.into()),
+        _ if record.is_stop_requested() => Err(io::Error::other("it is being stopped")),
+        _ => Ok(()),
+    }
+}
+
 /// Returns how long a job may take to be saved or restored. Its owner can block either, as with a FUSE server, and must not
 /// escape the time limit in that way.
 pub(super) fn transfer_timeout(launch: &Launch) -> Option<Duration> {
@@ -146,5 +207,8 @@ pub(super) fn transfer_timeout(launch: &Launch) -> Option<Duration> {
 }
 
 const TRANSFER_TIMEOUT_MIN: Duration = Duration::from_secs(600);
+
+/// The memory from which frozen processes keep a part of their reservation.
+const KEPT_BYTES_MIN: u64 = 16 << 20;
 
 pub(super) const REASON_CHARS_MAX: usize = 1000;

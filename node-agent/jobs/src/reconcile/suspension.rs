@@ -1,21 +1,24 @@
 //! Passes a request to suspend an attempt to its parent, and the outcome to the queue.
 
+use std::time::Duration;
+
 use cluster::StorageFormat;
-use cluster::queue::{AttemptEnd, AttemptUsage, Command, Restart, SuspendCause, Suspension, Task};
+use cluster::queue::{AttemptEnd, AttemptUsage, Command, KeptTask, Restart, SuspendCause, Suspension, Task};
 use machine::clock::unix_ms;
 use machine::user_process::PinnedProcess;
 
 use super::{AttemptReconciler, ReconcileError};
 use crate::parent::WAKE_SIGNAL;
-use crate::record::{RecordState, StartedProcess, TaskRecord};
+use crate::record::{Keeping, RecordState, StartedProcess, SuspendedAttempt, TaskRecord};
 use crate::step::DesiredState;
+use crate::tree;
 
 /// The outcome of a suspension, or of a resumption that has failed. A reason can name the owner's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SuspensionReport {
-    /// The task is saved.
-    Suspended(SuspendCause),
-    /// The task cannot be saved for this reason, and keeps running.
+    /// The task is suspended.
+    Suspended(SuspendCause, KeptTask),
+    /// The task cannot be suspended for this reason, and keeps running.
     Refused(String),
     /// The task cannot be restored for this reason, and its job is held.
     Held(String),
@@ -51,11 +54,12 @@ impl AttemptReconciler {
         let reason = match (refusal, self.suspend_cause) {
             (None, None) => return Ok(()),
             (Some(reason), _) => reason,
-            (None, Some(cause)) => match self.obstacle_to_suspension(started) {
+            (None, Some(cause)) => match self.obstacle_to_suspension(started, cause) {
                 Some(reason) => reason.into(),
                 None => {
-                    match self.access_record("save it", move |record| record.request_suspension(cause)).await
-                    {
+                    let keeping = self.keeping_for(cause);
+                    let request = move |record: &TaskRecord| record.request_suspension(cause, keeping);
+                    match self.access_record("save it", request).await {
                         Ok(()) => {
                             wake_parent(started);
                             return Ok(());
@@ -76,9 +80,43 @@ impl AttemptReconciler {
         self.access_record("update its record", TaskRecord::clear_refusal).await
     }
 
-    fn obstacle_to_suspension(&self, started: &StartedProcess) -> Option<&'static str> {
+    /// Returns `None` if the processes are to be killed.
+    fn keeping_for(&self, cause: SuspendCause) -> Option<Keeping> {
+        match cause {
+            SuspendCause::Shutdown => None,
+            _ if self.suspended_tasks_of_owner() >= FROZEN_TASKS_PER_USER_MAX => None,
+            // A task that a reboot would end must get the chance to finish.
+            SuspendCause::Drain => Some(Keeping::IfSaved),
+            _ if self.cluster.format() < StorageFormat::V4 => Some(Keeping::IfSaved),
+            _ if self.job.spec.obstacle_to_saving().is_some() => Some(Keeping::Unsaved),
+            _ => Some(Keeping::Always),
+        }
+    }
+
+    fn suspended_tasks_of_owner(&self) -> usize {
+        let state = self.cluster.state().borrow().clone();
+        let here = state.queue.suspended_tasks().filter(|(.., suspension)| suspension.node == self.node);
+        here.filter(|(_, job, _)| job.owner.uid == self.job.owner.uid).take(FROZEN_TASKS_PER_USER_MAX).count()
+    }
+
+    fn obstacle_to_suspension(&self, started: &StartedProcess, cause: SuspendCause) -> Option<&'static str> {
+        let may_be_unsaved = started.can_be_kept && self.keeping_for(cause) == Some(Keeping::Unsaved);
         let of_parent = (!started.can_be_suspended).then_some("an earlier version of homing has started it");
-        of_parent.or_else(|| self.cluster.state().borrow().queue.obstacle_to_suspension(self.task))
+        of_parent
+            .or(self.job.spec.obstacle_to_saving().filter(|_| !may_be_unsaved))
+            .or_else(|| self.cluster.state().borrow().queue.obstacle_to_suspension(self.task))
+    }
+
+    /// Asks the parent of frozen processes to let them continue. It reports the outcome like a new parent.
+    pub(super) async fn resume_kept_processes(&self, state: RecordState) -> Result<(), ReconcileError> {
+        let RecordState::Suspended(SuspendedAttempt { number, .. }, lock) = state else { return Ok(()) };
+        self.access_record("resume it", move |record| {
+            record.request_resumption(number)?;
+            drop(lock);
+            record.read_started_process()?.iter().for_each(wake_parent);
+            Ok(())
+        })
+        .await
     }
 
     /// Reports a suspension. Returns false if it has recorded a loss instead: a job that may be restarted does not wait
@@ -100,6 +138,13 @@ impl AttemptReconciler {
             *report = Some(lost);
             return Ok(false);
         }
+        let mut kept = suspended.kept.clone();
+        if let Some(reason) = self.job.spec.obstacle_to_saving() {
+            kept.unsaved_reason = Some(reason.into());
+        }
+        if self.cluster.format() < StorageFormat::V4 {
+            kept = KeptTask::default();
+        }
         let suspension = Box::new(Suspension {
             node: self.node,
             number: suspended.number,
@@ -108,11 +153,12 @@ impl AttemptReconciler {
             at_unix_ms: suspended.usage.ended_unix_ms,
             run_ms: suspended.run_ms,
             usage: AttemptUsage { gain_basis: None, ..suspended.usage.added_to(self.sampled_usage.clone()) },
+            kept: kept.clone(),
         });
         let outcome = suspended
             .resume_error
             .clone()
-            .map_or(SuspensionReport::Suspended(suspended.cause), SuspensionReport::Held);
+            .map_or(SuspensionReport::Suspended(suspended.cause, kept), SuspensionReport::Held);
         drop(state);
         if self
             .propose_update(Command::Suspended { task: self.task, attempt: self.attempt, suspension })
@@ -124,9 +170,20 @@ impl AttemptReconciler {
     }
 }
 
-/// Saves the time until the parent's next poll.
-fn wake_parent(started: &StartedProcess) {
+/// Kills the frozen processes of an attempt that the queue has ended. Its parent then removes the checkpoint.
+pub async fn kill_kept_processes(record: &TaskRecord, program: &StartedProcess) {
+    super::announce_stop(record, program);
+    tree::kill_after(program, Duration::ZERO).await;
+    wake_parent(program);
+}
+
+/// Makes a job's parent read its record now, instead of at its next poll.
+pub fn wake_parent(started: &StartedProcess) {
     if let Some(Ok(parent)) = started.subreaper.map(|(pid, ticks)| PinnedProcess::open_recorded(pid, ticks)) {
         let _ = parent.signal(WAKE_SIGNAL);
     }
 }
+
+/// Number of one user's suspended tasks at a home from which further ones are killed once they are saved. Each frozen one
+/// holds a few MiB that no reservation covers.
+const FROZEN_TASKS_PER_USER_MAX: usize = 256;

@@ -5,6 +5,7 @@ use std::process;
 
 use cluster::format::{Raise, StorageFormat};
 use cluster::membership::raft_id;
+use cluster::queue::{Suspension, Task};
 use cluster::raft::{ELECTION_TICKS, RaftCore, decode_state};
 use cluster::raft_types::{EntryKind, StoredLog};
 use cluster::storage::LogStorage;
@@ -72,13 +73,16 @@ fn assert_same_encoding(saved: &StoredLog) {
 
 fn assert_records_match_queue(dir: &Path, state: &State) {
     let records = TaskRecord::list(&dir.join("jobs"));
-    assert_eq!(records.len(), 7);
+    assert_eq!(records.len(), 7 + state.queue.suspended_tasks().count());
     for (task, record) in records.into_iter().filter(|(_, record)| !record.is_empty_marker()) {
         let (launch, job) = (record.read_launch().unwrap(), state.queue.job(task.job).unwrap());
         let expected = Launch::for_attempt(job, task.index, 0, "n1", &launch.agent, &launch.wardens);
         assert_eq!((launch.task, launch.submitted_unix_ms), (task, job.at_unix_ms));
         assert_eq!((&launch.command, &launch.setting.dir), (&expected.command, &expected.setting.dir));
         assert!(record.read_started_process().unwrap().is_some());
+        let is_suspended =
+            job.stored_task(task.index).and_then(Task::suspension).is_some_and(Suspension::is_saved);
+        assert_eq!(record.suspended().unwrap().is_some_and(|suspended| suspended.is_saved()), is_suspended);
         let status = record.status().unwrap();
         assert_eq!(status.as_ref().map(|status| &status.end), job.task_result(task.index), "{task}");
     }
@@ -88,10 +92,14 @@ fn assert_records_match_queue(dir: &Path, state: &State) {
 
 #[test]
 fn the_state_of_each_release_opens_whole_before_and_after_a_raise() {
-    use StorageFormat::{V1, V2, V3};
-    for (release, from, to) in
-        [("8a4a5a0", V1, V2), ("162d9ef", V1, V2), ("162d9ef", V1, V3), ("9cd4b85a", V2, V3)]
-    {
+    use StorageFormat::{V1, V2, V3, V4};
+    for (release, from, to) in [
+        ("8a4a5a0", V1, V2),
+        ("162d9ef", V1, V2),
+        ("162d9ef", V1, V3),
+        ("9cd4b85a", V2, V3),
+        ("e0a7916d", V3, V4),
+    ] {
         let temp_dir = tempfile::tempdir().unwrap();
         let dir = temp_dir.path();
         let archive = format!("{}/src/record/released/state-{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));

@@ -31,6 +31,9 @@ pub struct StartedProcess {
     /// Whether the job's parent answers requests to suspend the program. Those of release 0.2.0 do not.
     #[serde(default)]
     pub can_be_suspended: bool,
+    /// Whether the job's parent can keep the processes of a suspended program. Those of release 0.3.0 kill them.
+    #[serde(default)]
+    pub can_be_kept: bool,
     /// Whether the program has been restored from a checkpoint.
     #[serde(default)]
     pub is_resumed: bool,
@@ -49,6 +52,7 @@ impl StartedProcess {
             earlier_reaped_ticks: 0,
             cgroup: None,
             can_be_suspended: false,
+            can_be_kept: false,
             is_resumed: false,
         }
     }
@@ -66,6 +70,7 @@ impl StartedProcess {
             earlier_reaped_ticks: parent.children_cpu_ticks,
             cgroup: cgroup.map(|cgroup| cgroup.dir().to_owned()),
             can_be_suspended: true,
+            can_be_kept: true,
             ..StartedProcess::from_process(program)
         }
     }

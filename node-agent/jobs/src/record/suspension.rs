@@ -2,18 +2,22 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown, symlink};
 use std::path::PathBuf;
 
-use cluster::queue::{AttemptEnd, SuspendCause};
+use cluster::queue::{AttemptEnd, KeptTask, SuspendCause};
 use machine::clock::unix_ms;
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::{FinalStatus, LAUNCH_FILE, RecordLock, STARTED_PROCESS_FILE, TEMP_EXTENSION, TaskRecord};
+use super::{
+    FinalStatus, LAUNCH_FILE, RecordLock, STARTED_PROCESS_FILE, StartedProcess, TEMP_EXTENSION, TaskRecord,
+};
 use crate::if_exists;
 use crate::usage::HomeUsage;
 
-/// An attempt that is saved in its record's checkpoint. This is stored data.
+/// An attempt that is suspended. This is stored data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SuspendedAttempt {
     /// The number of the suspension in its attempt, from 1.
@@ -33,9 +37,32 @@ pub struct SuspendedAttempt {
     pub dropped_bytes: u64,
     /// Its usage, from its start to the suspension.
     pub usage: HomeUsage,
+    /// What only its frozen processes have.
+    #[serde(default)]
+    pub kept: KeptTask,
+}
+
+/// Which suspensions keep the processes. Agents up to release 0.3.0 ask for none, and the processes are then killed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Keeping {
+    /// A program that cannot be saved keeps running.
+    IfSaved,
+    /// A program that cannot be saved loses only its memory, or is only stopped.
+    Always,
+    /// The program is only stopped, because its job cannot be saved.
+    Unsaved,
 }
 
 impl SuspendedAttempt {
+    pub(crate) fn is_saved(&self) -> bool {
+        self.kept.unsaved_reason.is_none()
+    }
+
+    /// Returns the state after a failure to resume, which counts as another suspension.
+    pub(crate) fn failed(self, reason: String, guesses_receipt: Option<String>) -> SuspendedAttempt {
+        SuspendedAttempt { number: self.number + 1, resume_error: Some(reason), guesses_receipt, ..self }
+    }
+
     /// Returns the status of this attempt if it ends without running again.
     pub(crate) fn ended(&self, end: AttemptEnd) -> FinalStatus {
         let usage = Some(HomeUsage { ended_unix_ms: unix_ms(), ..self.usage });
@@ -45,8 +72,65 @@ impl SuspendedAttempt {
 
 impl TaskRecord {
     /// Asks the job's parent to suspend the program, unless an earlier request is unanswered.
-    pub(crate) fn request_suspension(&self, cause: SuspendCause) -> io::Result<()> {
-        if self.suspend_request().is_some() { Ok(()) } else { self.write_json(REQUEST_FILE, &cause) }
+    pub(crate) fn request_suspension(&self, cause: SuspendCause, keeping: Option<Keeping>) -> io::Result<()> {
+        if self.suspend_request().is_some() {
+            return Ok(());
+        }
+        self.write_json(KEEPING_FILE, &keeping)?;
+        self.write_json(REQUEST_FILE, &cause)
+    }
+
+    pub(crate) fn requested_keeping(&self) -> Option<Keeping> {
+        self.read_json(KEEPING_FILE).ok().flatten().flatten()
+    }
+
+    /// Returns whether the job's parent, or its helper, holds the checkpoint. In a suspended attempt, that means frozen
+    /// processes.
+    pub(crate) fn keeps_processes(&self) -> bool {
+        let probe = |file: File| flock(&file, FlockOperation::NonBlockingLockShared);
+        self.open_checkpoint().is_ok_and(|file| probe(file) == Err(Errno::WOULDBLOCK))
+    }
+
+    /// Returns the program of a suspended attempt whose processes are kept.
+    #[must_use]
+    pub fn kept_program(&self) -> Option<StartedProcess> {
+        let is_kept = self.keeps_processes() && matches!(self.suspended(), Ok(Some(_)));
+        is_kept.then(|| self.read_started_process().ok()?)?
+    }
+
+    /// Removes the checkpoint of an attempt that the queue has ended, unless a parent does that.
+    pub fn remove_unused_checkpoint(&self) {
+        if self.checkpoint_usage().is_some() && self.has_no_process() {
+            self.remove_checkpoint();
+        }
+    }
+
+    /// Asks the parent of kept processes to end the suspension with this number. It needs no free space.
+    pub(crate) fn request_resumption(&self, number: u32) -> io::Result<()> {
+        self.remove_if_exists(RESUME_FILE)?;
+        symlink(number.to_string(), self.dir.join(RESUME_FILE))
+    }
+
+    pub(crate) fn is_resumption_requested(&self) -> bool {
+        let requested =
+            fs::read_link(self.dir.join(RESUME_FILE)).ok().and_then(|link| link.to_str()?.parse().ok());
+        requested.is_some() && requested == self.suspended().ok().flatten().map(|suspended| suspended.number)
+    }
+
+    /// Tells the parent of kept processes whether the time limit runs on, and what it is.
+    ///
+    /// # Errors
+    /// Fails if the record cannot be changed.
+    pub fn set_time_rule(&self, counts: bool, limit_ms: Option<u64>) -> io::Result<()> {
+        if !counts {
+            return self.remove_if_exists(TIME_COUNTS_FILE);
+        }
+        self.change_time_limit(limit_ms)?;
+        File::create(self.dir.join(TIME_COUNTS_FILE)).map(drop)
+    }
+
+    pub(crate) fn counts_suspended_time(&self) -> bool {
+        self.dir.join(TIME_COUNTS_FILE).exists()
     }
 
     pub(crate) fn suspend_request(&self) -> Option<SuspendCause> {
@@ -69,7 +153,7 @@ impl TaskRecord {
         self.remove_if_exists(REFUSAL_FILE)
     }
 
-    /// Creates an empty checkpoint that counts towards the share of user `uid`, and reserves the space for the rest.
+    /// Creates an empty, locked checkpoint that counts towards the share of user `uid`, and reserves the space for the rest.
     pub(crate) fn create_checkpoint(&self, uid: u32) -> io::Result<File> {
         self.remove_checkpoint_files()?;
         // A resumption can then open it on a full disk.
@@ -77,7 +161,13 @@ impl TaskRecord {
         for name in [SUSPENDED_FILE, STARTED_PROCESS_FILE] {
             self.write_temporary(name, &())?;
         }
-        let file = File::options().write(true).create_new(true).mode(0o600).open(self.checkpoint_path())?;
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(self.checkpoint_path())?;
+        flock(&file, FlockOperation::LockExclusive)?;
         fchown(&file, Some(uid), None)?;
         Ok(file)
     }
@@ -111,7 +201,7 @@ impl TaskRecord {
         self.read_json(SUSPENDED_FILE)
     }
 
-    /// Records, durably, that the checkpoint is all that exists of the program.
+    /// Records, durably, that the program cannot run before it is resumed.
     pub(crate) fn write_suspended(&self, _lock: &RecordLock, suspended: &SuspendedAttempt) -> io::Result<()> {
         self.remove_if_exists(REQUEST_FILE)?;
         let new = self.write_temporary(SUSPENDED_FILE, suspended)?;
@@ -122,6 +212,9 @@ impl TaskRecord {
 
     /// Records, durably, that the checkpoint must never be restored again.
     pub(crate) fn clear_suspended(&self, _lock: &RecordLock) -> io::Result<()> {
+        // The agent may have repeated its request just as the last one was answered.
+        self.remove_if_exists(REQUEST_FILE)?;
+        self.remove_if_exists(TIME_COUNTS_FILE)?;
         // The space is kept for a failure.
         fs::rename(
             self.dir.join(SUSPENDED_FILE),
@@ -140,6 +233,9 @@ impl TaskRecord {
 }
 
 const REQUEST_FILE: &str = "suspend";
+const KEEPING_FILE: &str = "suspend-keeps";
+const RESUME_FILE: &str = "resume";
+const TIME_COUNTS_FILE: &str = "time-counts";
 const REFUSAL_FILE: &str = "not-suspended";
 const CHECKPOINT_FILE: &str = "checkpoint";
 const SUSPENDED_FILE: &str = "suspended";
@@ -159,6 +255,7 @@ impl TaskRecord {
             is_warned: false,
             dropped_bytes: 0,
             usage: HomeUsage::ending_now(0, Default::default()),
+            kept: KeptTask::default(),
         };
         record.write_json(SUSPENDED_FILE, &suspended).unwrap();
         record

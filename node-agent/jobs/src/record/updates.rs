@@ -11,13 +11,15 @@ use std::path::PathBuf;
 use super::TaskRecord;
 use crate::if_exists;
 
-/// A fact about the saved temporary files. It is a bit in the checkpoint's mode, which a full disk can still store.
+/// A fact about a checkpoint or its temporary files. It is a bit in the checkpoint's mode, which a full disk can still store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mark {
-    /// They have been saved after the last program that could change them in this boot.
+    /// The temporary files have been saved after the last program that could change them in this boot.
     Final = 0o100,
     /// A boot has ended while those of this task, or of another of its user, were not final.
     Outdated = 0o010,
+    /// The kept processes have received a signal or other input since the checkpoint.
+    Disturbed = 0o001,
 }
 
 impl TaskRecord {
@@ -34,6 +36,10 @@ impl TaskRecord {
             checkpoint.set_permissions(Permissions::from_mode(new))?;
         }
         Ok(new != old)
+    }
+
+    pub(crate) fn set_mark_durably(&self, mark: Mark, is_set: bool) -> io::Result<()> {
+        if self.set_mark(mark, is_set)? { self.open_checkpoint()?.sync_all() } else { Ok(()) }
     }
 
     /// Opens the state in which the last boot has left the temporary files, unless the checkpoint has that.

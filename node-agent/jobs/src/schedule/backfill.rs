@@ -11,10 +11,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use cluster::queue::{Job, TaskId};
 use itertools::Itertools;
-use transport::NodeId;
 
 use super::{ActiveTask, Snapshot, capacities_without};
-use crate::capacity::{self, GuestCharge};
+use crate::capacity::{self, GuestCharge, SuspendedAt};
 use crate::tree::SIGTERM_GRACE_PERIOD;
 
 /// The reservations of one scheduling pass. They are computed only when a later task could start.
@@ -22,7 +21,7 @@ use crate::tree::SIGTERM_GRACE_PERIOD;
 pub(super) struct Backfill<'a> {
     /// Jobs that do not fit and have not been considered for the reservation, in the order of the queue. Each has
     /// the home of its next task, if that is suspended.
-    blocked: VecDeque<(&'a Job, Option<NodeId>)>,
+    blocked: VecDeque<(&'a Job, Option<SuspendedAt>)>,
     blocked_count_by_uid: BTreeMap<u32, usize>,
     /// The reservations of the first job that has any.
     reservations: Vec<Reservation<'a>>,
@@ -32,7 +31,7 @@ pub(super) struct Backfill<'a> {
 
 struct Reservation<'a> {
     job: &'a Job,
-    suspended_at: Option<NodeId>,
+    suspended_at: Option<SuspendedAt>,
     forecast: Forecast,
     /// The last end for which the job has to wait.
     at: End,
@@ -60,7 +59,7 @@ enum End {
 
 impl<'a> Backfill<'a> {
     /// Records that a job does not fit now.
-    pub(super) fn on_blocked(&mut self, job: &'a Job, suspended_at: Option<NodeId>) {
+    pub(super) fn on_blocked(&mut self, job: &'a Job, suspended_at: Option<SuspendedAt>) {
         let count = self.blocked_count_by_uid.entry(job.owner.uid).or_default();
         if *count < BLOCKED_JOBS_PER_USER_MAX {
             *count += 1;
@@ -156,7 +155,7 @@ pub(super) fn ignore_distant_returns(snapshot: &Snapshot<'_>, tasks: &mut [Activ
 fn reserve<'a>(
     snapshot: &Snapshot<'a>,
     active: &[ActiveTask<'a>],
-    (job, suspended_at): (&'a Job, Option<NodeId>),
+    (job, suspended_at): (&'a Job, Option<SuspendedAt>),
     forecast: Forecast,
 ) -> Option<Reservation<'a>> {
     let ends = active.iter().filter_map(|task| expected_end(snapshot, task, job, forecast));

@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use cluster::queue::{DEFAULT_PRIORITY, Job, JobSpec, QueueOrder, Task, TaskId, UserLoad, UserShare};
-use transport::NodeId;
 
 use super::{ActiveTask, Snapshot};
-use crate::capacity::cpu_baseline;
+use crate::capacity::{SuspendedAt, cpu_baseline};
 
 /// The next task in line.
 #[derive(Clone, Copy, Debug)]
@@ -17,7 +16,7 @@ pub(super) struct Candidate<'a> {
     pub(super) task: TaskId,
     pub(super) attempt: u32,
     /// The home of a suspended task.
-    pub(super) suspended_at: Option<NodeId>,
+    pub(super) suspended_at: Option<SuspendedAt>,
     /// The current load of the job's owner.
     pub(super) load: UserLoad,
     /// Number of the owner's running tasks that reserve no core.
@@ -44,8 +43,8 @@ struct UserLine<'a> {
     jobs: VecDeque<(&'a Arc<Job>, u32)>,
     /// The remaining tasks of the first job, once it has been considered.
     tasks: Option<Box<dyn Iterator<Item = StartableTask> + 'a>>,
-    /// The homes at which a suspended task of the first job has had to wait.
-    full_homes: BTreeSet<NodeId>,
+    /// The homes and needs with which a suspended task of the first job has had to wait.
+    full_homes: BTreeSet<SuspendedAt>,
 }
 
 impl<'s, 'a> Line<'s, 'a> {
@@ -85,7 +84,7 @@ impl<'s, 'a> Line<'s, 'a> {
             let is_available = |(task, _, suspended_at): &StartableTask| {
                 !claiming.contains_key(task)
                     && !skipped.contains(task)
-                    && suspended_at.is_none_or(|home| !user.full_homes.contains(&home))
+                    && suspended_at.is_none_or(|at| !user.full_homes.contains(&at))
             };
             if let Some((task, attempt, suspended_at)) = tasks.find(is_available) {
                 let (load, coreless_tasks) = (user.share.load, user.coreless_tasks);
@@ -109,8 +108,8 @@ impl<'s, 'a> Line<'s, 'a> {
     pub(super) fn on_delayed(&mut self, candidate: &Candidate<'a>, mut report: impl FnMut(u64)) {
         let job = candidate.job;
         let Some(user) = self.users.get_mut(&job.owner.uid) else { return };
-        if let Some(home) = candidate.suspended_at {
-            user.full_homes.insert(home);
+        if let Some(at) = candidate.suspended_at {
+            user.full_homes.insert(at);
             report(job.id);
         } else {
             (user.tasks, user.full_homes) = (None, BTreeSet::new());
@@ -145,14 +144,14 @@ impl UserLine<'_> {
 }
 
 /// A task, the number of its attempt, and its home if it is suspended.
-type StartableTask = (TaskId, u32, Option<NodeId>);
+type StartableTask = (TaskId, u32, Option<SuspendedAt>);
 
 /// Iterates over the first `count` waiting tasks of a job. The suspended ones come first.
 fn startable_tasks(job: &Job, count: u32) -> impl Iterator<Item = StartableTask> {
     let stored = |id: TaskId| job.stored_task(id.index);
-    let suspended = job
-        .suspended_tasks()
-        .map(move |(id, suspension)| (id, stored(id).map_or(0, |task| task.attempt), Some(suspension.node)));
+    let suspended = job.suspended_tasks().map(move |(id, suspension)| {
+        (id, stored(id).map_or(0, |task| task.attempt), Some(SuspendedAt::of(&job.spec, suspension)))
+    });
     let others = job.waiting_tasks().filter(move |(id, _)| stored(*id).and_then(Task::suspension).is_none());
     suspended.chain(others.map(|(id, attempt)| (id, attempt, None))).take(count as usize)
 }

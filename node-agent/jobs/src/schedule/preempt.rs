@@ -7,7 +7,7 @@ use cluster::queue::{Job, TaskId, TaskState};
 
 use super::order::Candidate;
 use super::{ActiveTask, Snapshot, capacities_without};
-use crate::capacity;
+use crate::capacity::{self, NodeCapacity};
 
 /// Returns the first of the `blocked` tasks' jobs, by priority, for which suspensions make room, and the fewest tasks
 /// that it needs. Those of the lowest priority go first, and among them the youngest.
@@ -35,8 +35,9 @@ pub(super) fn choose_victims<'a>(
             let mut ids: Vec<TaskId> = victims.iter().map(|victim| victim.id).collect();
             ids.sort_unstable();
             let others = yielding.iter().filter(|task| ids.binary_search(&task.id).is_err());
-            let nodes =
+            let mut nodes =
                 capacities_without(snapshot, victims, staying.iter().chain(others).copied().collect());
+            victims.iter().for_each(|victim| keep_expected(victim, &mut nodes));
             capacity::find_task_place(snapshot.queue, job, suspended_at, &nodes).is_ok()
         };
         let lower = &yielding[..yielding.partition_point(|task| task.job.spec.priority < job.spec.priority)];
@@ -51,6 +52,19 @@ pub(super) fn choose_victims<'a>(
         }
         Some((&**job, victims.into_iter().map(|victim| victim.id).collect()))
     })
+}
+
+/// Reserves what a victim is expected to keep: as much as in its last suspension, or all if it cannot be saved.
+fn keep_expected(ActiveTask { id, job, home, .. }: &ActiveTask<'_>, nodes: &mut [NodeCapacity]) {
+    let last = job.stored_task(id.index).and_then(|task| task.marks.last_suspension.as_ref());
+    let bytes = match job.spec.obstacle_to_saving() {
+        Some(_) => job.spec.memory_bytes,
+        None => last.map_or(0, |last| last.kept.reserved_bytes(&job.spec)),
+    };
+    if let Some(home) = nodes.iter_mut().find(|node| node.id == *home) {
+        home.resources.memory_used_bytes = home.resources.memory_used_bytes.saturating_add(bytes);
+        home.keep(&job.spec, bytes);
+    }
 }
 
 /// Removes each group of `step` victims without which the task still `fits`.

@@ -36,7 +36,7 @@ struct Simulation {
 impl Simulation {
     fn new(cores: &[u32]) -> Simulation {
         let mut state = State::default();
-        let raise = Raise { format: StorageFormat::V3, supported_by: BTreeSet::new() };
+        let raise = Raise { format: StorageFormat::NEWEST, supported_by: BTreeSet::new() };
         let command = cluster::Command::RaiseFormat(raise);
         state.apply(1, Proposal { request: ProposalId::from_number(1, 0), command }).unwrap();
         let nodes = (1_u8..).zip(cores).map(|(number, cores)| {
@@ -83,6 +83,7 @@ impl Simulation {
         for node in &mut idle_nodes {
             node.devices = self.queue.device_counts(node.id);
         }
+        capacity::subtract_suspended_tasks(&self.queue, &mut idle_nodes);
         Snapshot {
             queue: &self.queue,
             idle_nodes,

@@ -68,11 +68,11 @@ pub(super) fn find_launcher() -> Option<Process> {
     procfs::processes().into_iter().filter(Process::has_live_thread).find(is_launcher)
 }
 
-/// Ends the tasks that have not been suspended, as init is about to. Their handlers can then release locks before the last save.
+/// Ends the processes that tasks still have, as init is about to. Their handlers can then release locks before the last save.
 pub async fn terminate_running_tasks(records_dir: &Path) {
     let terminate = async |(record, task): (TaskRecord, StartedProcess)| {
-        if matches!(record.inspect(), Ok(RecordState::ParentAlive(_))) {
-            // The parent terminates the tree, and reports the attempt as lost. A second signal could abort a handler.
+        if record.keeps_processes() || matches!(record.inspect(), Ok(RecordState::ParentAlive(_))) {
+            // The parent terminates the tree, and reports an unsaved attempt as lost. A second signal could abort a handler.
             let _ = tree::signal_parent(&task, Signal::TERM);
         } else {
             tree::ask_to_terminate(&task).await;
@@ -87,7 +87,9 @@ pub async fn terminate_running_tasks(records_dir: &Path) {
 
 fn running_tasks(records_dir: &Path) -> impl Iterator<Item = (TaskRecord, StartedProcess)> {
     let records = TaskRecord::list(records_dir).into_iter().map(|(_, record)| record);
-    let running = records.filter(|record| !record.has_no_process() && matches!(record.suspended(), Ok(None)));
+    let running = records.filter(|record| {
+        !record.has_no_process() && (record.keeps_processes() || matches!(record.suspended(), Ok(None)))
+    });
     running.filter_map(|record| record.read_started_process().ok()?.map(|started| (record, started)))
 }
 

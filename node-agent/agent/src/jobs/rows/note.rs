@@ -147,12 +147,16 @@ fn present<const N: usize>(notes: [(ReasonCode, Option<String>); N]) -> impl Ite
 
 fn suspension_note(JobOrTask { job, task_index, task, .. }: JobOrTask<'_>, may_read: bool) -> Option<String> {
     if task_index.is_some() {
-        return suspension::describe(task?, may_read);
+        return suspension::describe(job, task?, may_read);
     }
     let count = job.suspended_tasks().count();
     let failed = job.suspended_tasks().find(|(_, suspension)| suspension.resume_error.is_some());
     let failed = failed.map(|(id, _)| format!("; {id} could not be resumed")).unwrap_or_default();
-    (count > 0).then(|| format!("{count} suspended{failed}"))
+    let unsaved = match job.suspended_tasks().filter(|(_, suspension)| !suspension.is_saved()).count() {
+        0 => String::new(),
+        count => format!("; {count} not saved, which a reboot would end"),
+    };
+    (count > 0).then(|| format!("{count} suspended{unsaved}{failed}"))
 }
 
 fn stored_script_note(JobOrTask { job, task_index, task, .. }: JobOrTask<'_>) -> Option<String> {

@@ -25,8 +25,17 @@ fn claim(queue: &mut Queue, node: NodeId, at_unix_ms: u64) -> bool {
 fn report(queue: &mut Queue, number: u32, resume_error: Option<String>) -> bool {
     let usage = AttemptUsage { started_unix_ms: Some(100), home_cpu_ms: 40, ..AttemptUsage::default() };
     let cause = SuspendCause::Request;
-    let suspension =
-        Box::new(Suspension { node: HOME, number, cause, resume_error, at_unix_ms: 150, run_ms: 50, usage });
+    let kept = KeptTask::default();
+    let suspension = Box::new(Suspension {
+        node: HOME,
+        number,
+        cause,
+        resume_error,
+        at_unix_ms: 150,
+        run_ms: 50,
+        usage,
+        kept,
+    });
     queue.apply(Command::Suspended { task: TASK, attempt: 0, suspension }).is_ok()
 }
 

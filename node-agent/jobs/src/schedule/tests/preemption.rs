@@ -1,6 +1,6 @@
 //! Tests of preemption, and of the places of suspended tasks.
 
-use cluster::queue::{SUSPEND_RETRY_MS, SuspendCause, Suspension};
+use cluster::queue::{JobChange, KeptTask, SUSPEND_RETRY_MS, SuspendCause, Suspension};
 
 use super::*;
 
@@ -15,6 +15,16 @@ impl Simulation {
     }
 
     fn suspend(&mut self, task: TaskId) {
+        self.suspend_keeping(task, KeptTask::default());
+    }
+
+    fn only_stop(&mut self, job: u64) {
+        let kept =
+            KeptTask { unsaved_reason: Some("no".into()), is_only_stopped: true, ..KeptTask::default() };
+        self.suspend_keeping(TaskId { job, index: 0 }, kept);
+    }
+
+    fn suspend_keeping(&mut self, task: TaskId, kept: KeptTask) {
         let stored = self.queue.job(task.job).unwrap().stored_task(task.index).unwrap();
         let suspension = Box::new(Suspension {
             node: stored.state.node().unwrap(),
@@ -24,6 +34,7 @@ impl Simulation {
             at_unix_ms: self.now(),
             run_ms: 0,
             usage: AttemptUsage::default(),
+            kept,
         });
         self.queue.apply(Command::Suspended { task, attempt: 0, suspension }).unwrap();
     }
@@ -123,4 +134,64 @@ fn a_task_that_is_suspended_at_a_drained_home_reserves_nothing_and_keeps_its_pla
         assert_eq!((cluster.running(job), cluster.running(other)), (0, 1));
     }
     assert!(cluster.queue.apply(cluster.claim(TaskId { job, index: 1 }, home.unwrap())).is_err());
+}
+
+#[test]
+fn a_stopped_task_keeps_its_memory_and_is_not_stopped_for_it_again() {
+    let mut cluster = Simulation::new(&[2]);
+    let large = || JobSpec { memory_bytes: 60, ..tasks(1, 1) };
+    let low = cluster.submit(ANA, 9, with_priority(10, true, large()));
+    cluster.schedule();
+    let high = cluster.submit(BO, 9, with_priority(90, false, large()));
+    assert_eq!(cluster.victims(), [TaskId { job: low, index: 0 }]);
+    cluster.only_stop(low);
+    cluster.schedule();
+    assert_eq!((cluster.running(low), cluster.running(high), cluster.victims()), (1, 0, Vec::new()));
+}
+
+#[test]
+fn a_stopped_task_keeps_its_device_and_its_part_of_a_cap() {
+    let mut cluster = Simulation::new(&[4]);
+    cluster.declare_gpus(0, &["a", "b"]);
+    cluster.configure(SettingChange::Cap { uid: Some(ANA), kind: CapKind::Gpus, value: Some(1) });
+    let with_gpu = || JobSpec { resources: [("gpu".to_owned(), 1)].into(), ..tasks(1, 1) };
+    let first = cluster.submit(ANA, 9, with_gpu());
+    cluster.schedule();
+    let assigned =
+        |cluster: &Simulation| cluster.queue.assigned_devices(TaskId { job: first, index: 0 }).cloned();
+    let before = assigned(&cluster);
+    cluster.only_stop(first);
+    cluster.queue.apply(Command::Hold { job: first, by: ANA }).unwrap();
+    let defer = Command::Update { job: first, by: ANA, changes: vec![JobChange::Begin(u64::MAX)] };
+    assert!(cluster.queue.apply(defer).is_err());
+    let others = [ANA, BO, BO].map(|uid| cluster.submit(uid, 9, with_gpu()));
+    cluster.schedule();
+    assert_eq!(others.map(|job| cluster.running(job)), [0, 1, 0]);
+    cluster.queue.apply(Command::Resume { job: first, by: ANA }).unwrap();
+    cluster.schedule();
+    assert_eq!((cluster.running(first), assigned(&cluster)), (1, before));
+}
+
+#[test]
+fn an_unsaved_task_continues_at_a_drained_home() {
+    let mut cluster = Simulation::new(&[1]);
+    let job = cluster.submit(ANA, 9, tasks(1, 1));
+    cluster.schedule();
+    cluster.only_stop(job);
+    cluster.nodes[0].is_drained = true;
+    cluster.schedule();
+    assert_eq!(cluster.running(job), 1);
+}
+
+#[test]
+fn a_stopped_task_does_not_wait_behind_a_saved_one_that_lacks_memory() {
+    let mut cluster = Simulation::new(&[4]);
+    let job = cluster.submit(ANA, 9, JobSpec { memory_bytes: 40, ..tasks(2, 1) });
+    cluster.schedule();
+    cluster.suspend(TaskId { job, index: 0 });
+    cluster
+        .suspend_keeping(TaskId { job, index: 1 }, KeptTask { is_only_stopped: true, ..KeptTask::default() });
+    cluster.nodes[0].resources.memory_used_bytes = 70;
+    let starts: Vec<u32> = cluster.plan().starts.iter().map(|start| start.task.index).collect();
+    assert_eq!(starts, [1]);
 }
