@@ -18,6 +18,7 @@ mod jobs;
 mod journeys;
 mod limits;
 mod machines;
+mod matrix;
 mod packages;
 mod ports;
 mod programs;
@@ -55,6 +56,7 @@ fn main() -> ExitCode {
         .group("journeys", journeys::add_tests)
         .group("limits", limits::add_tests)
         .group("machines", machines::add_tests)
+        .group("matrix", matrix::add_tests)
         .group("packages", packages::add_tests)
         .group("ports", ports::add_tests)
         .group("programs", programs::add_tests)

@@ -1,6 +1,6 @@
 //! Small programs, one for each behaviour that migration could change. Each must print the same output as natively.
 
-mod cases;
+pub(crate) mod cases;
 mod crossings;
 mod restrictions;
 mod settings;
