@@ -10,7 +10,7 @@
 //! `scale-idle`, `scale-tasks`. `workers` needs Docker and a quarter of an hour: `workers-xargs`, `workers-spread`,
 //! `workers-make`, `workers-build`, `workers-forks`, `workers-tasks`. So does `pools`, which needs Docker and seven minutes,
 //! and `slurm`, which needs Docker, Debian's packages and seven minutes: `slurm-sbatch`, `slurm-squeue`.
-//! `checkpoints` needs 16 GiB of memory and five minutes.
+//! `checkpoints` and `suspensions` need 16 GiB of memory and five minutes each.
 #![allow(clippy::cast_precision_loss, reason = "all values are far below 2^52")]
 
 mod bulk;
@@ -38,6 +38,7 @@ mod sample;
 mod scale;
 mod slurm;
 mod spawn;
+mod suspensions;
 mod table;
 mod tasks;
 mod versions;
@@ -87,7 +88,9 @@ fn measure(args: &[String]) -> Result<()> {
     }
     for (name, section) in SECTIONS {
         let is_default = named.is_empty()
-            && !["workers", "scale", "pools", "slurm", "checkpoints"].iter().any(|word| selects(word, name));
+            && !["workers", "scale", "pools", "slurm", "checkpoints", "suspensions"]
+                .iter()
+                .any(|word| selects(word, name));
         if is_default || named.iter().any(|word| selects(word, name)) {
             let section_started = Instant::now();
             let outcome = panic::catch_unwind(AssertUnwindSafe(|| section(&bench)));
@@ -147,7 +150,7 @@ fn load_averages() -> String {
 
 type Measure = fn(&Bench) -> Result<Section>;
 
-const SECTIONS: [(&str, Measure); 33] = [
+const SECTIONS: [(&str, Measure); 34] = [
     ("computing", computing::section),
     ("calls", calls::section),
     ("spawn", spawn::section),
@@ -163,6 +166,7 @@ const SECTIONS: [(&str, Measure); 33] = [
     ("failures", failures::section),
     ("recovery", recovery::section),
     ("checkpoints", checkpoints::section),
+    ("suspensions", suspensions::section),
     ("jobs", jobs::section),
     ("tasks", tasks::in_memory),
     ("ports", ports::section),

@@ -17,16 +17,12 @@ use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
-    let Some(program) = env::var_os("HOMING_ANOTHER_VERSION") else {
+    let Some((other, _binary)) = start_another_version(bench)? else {
         return Ok(Section {
             name: "Another version: skipped; HOMING_ANOTHER_VERSION is not set",
             rows: Vec::new(),
         });
     };
-    // Copy the binary into the programs directory, which the nodes can see.
-    let shared = TempPath::try_from_path(lab::programs_dir()?.join("bench-another-homing"))?;
-    fs::copy(Path::new(&program), &shared)?;
-    let other = Bench::with_binary(&shared, bench.is_quick)?;
     let mut figures = [Figures::default(), Figures::default()];
     let steps: [(Step, usize); 5] = [
         (forwarded_calls, bench.pick(1, 5)),
@@ -48,6 +44,15 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         .zip(other_build)
         .map(|(row, other)| row.against("other version", &other.values));
     Ok(Section { name: "Compared with another version", rows: rows.collect() })
+}
+
+/// Starts a cluster of the other version, if there is one. It needs the returned file.
+pub(crate) fn start_another_version(bench: &Bench) -> Result<Option<(Bench, TempPath)>> {
+    let Some(program) = env::var_os("HOMING_ANOTHER_VERSION") else { return Ok(None) };
+    // Copy the binary into the programs directory, which the nodes can see.
+    let shared = TempPath::try_from_path(lab::programs_dir()?.join("bench-another-homing"))?;
+    fs::copy(Path::new(&program), &shared)?;
+    Ok(Some((Bench::with_binary(&shared, bench.is_quick)?, shared)))
 }
 
 type Step = fn(&Bench, &mut Figures) -> Result<()>;
