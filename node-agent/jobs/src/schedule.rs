@@ -162,6 +162,10 @@ impl<'a> Snapshot<'a> {
         for (id, job, suspension) in self.queue.suspended_tasks().filter(|(.., it)| !is_default(&it.kept)) {
             if tasks.iter().all(|task| task.id != id) {
                 let load = loads.entry(job.owner.uid).or_default();
+                if suspension.kept.stays_within_caps() {
+                    *load = load.with_task(&job.spec);
+                    continue;
+                }
                 load.gpus = load.gpus.saturating_add(job.spec.gpu_count().into());
                 load.memory_bytes =
                     load.memory_bytes.saturating_add(suspension.kept.reserved_bytes(&job.spec));
@@ -289,7 +293,9 @@ impl<'a> Pass<'_, 'a> {
         let remaining = candidate.suspended_at.map(|suspended| suspended.remaining_needs(&job.spec));
         let (queue, spec, uid) =
             (self.snapshot.queue, remaining.as_ref().unwrap_or(&job.spec), job.owner.uid);
-        if let Some((kind, cap)) = queue.settings().exceeded_cap(uid, candidate.load, spec) {
+        if !candidate.suspended_at.is_some_and(|suspended| suspended.is_within_caps)
+            && let Some((kind, cap)) = queue.settings().exceeded_cap(uid, candidate.load, spec)
+        {
             return Err(Delay::Cap(kind, cap));
         }
         let Ok(place @ Place { home, guest }) =

@@ -173,6 +173,18 @@ fn a_stopped_task_keeps_its_device_and_its_part_of_a_cap() {
 }
 
 #[test]
+fn an_owner_cannot_keep_a_preempted_task_stopped_by_filling_a_cap() {
+    let mut cluster = Simulation::new(&[4]);
+    cluster.configure(SettingChange::Cap { uid: Some(ANA), kind: CapKind::Cpus, value: Some(1) });
+    let stopped = cluster.submit(ANA, 9, with_priority(10, true, tasks(1, 1)));
+    cluster.schedule();
+    cluster.only_stop(stopped);
+    let filler = cluster.submit(ANA, 9, with_priority(90, false, tasks(1, 1)));
+    cluster.schedule();
+    assert_eq!([stopped, filler].map(|job| cluster.running(job)), [1, 0]);
+}
+
+#[test]
 fn an_unsaved_task_continues_at_a_drained_home() {
     let mut cluster = Simulation::new(&[1]);
     let job = cluster.submit(ANA, 9, tasks(1, 1));
