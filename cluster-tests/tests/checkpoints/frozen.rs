@@ -113,27 +113,38 @@ fn a_damaged_file_holds_the_job(shell: &Shell<'_>) {
 pub(super) fn through_failures() {
     let mut lab = cluster(1, NO_BALANCING);
     let shell = Shell::on_disk(&lab, "failures");
-    let [(restored, _), (signalled, pid), (orphaned, _), (lost, _), (drained, _)] = [
+    let [(restored, _), (signalled, pid), (disturbed, its_pid), (orphaned, _), (lost, _), (drained, _)] = [
         ("restored", ""),
         ("signalled", ""),
+        ("disturbed", ""),
         ("orphaned", "unsaved"),
         ("lost", "unsaved"),
         ("drained", "unsaved"),
     ]
     .map(|(name, kinds)| submit(&shell, "", name, kinds));
+    shell.write("list", "first\n");
+    let edited =
+        shell.submit("--cpus 0 -- sh -c 'exec 3<list; python3 frozen.py edited private shared; cat <&3'");
+    shell.pid("edited");
     std::thread::scope(|scope| {
-        for id in [&restored, &signalled, &orphaned, &lost, &drained] {
+        for id in [&restored, &signalled, &disturbed, &orphaned, &lost, &drained, &edited] {
             scope.spawn(|| shell.run(&["homing suspend", id.as_str()].join(" ")));
         }
     });
+    shell.run(&format!("sh -ec 'echo second >>list; kill -TERM {its_pid}'"));
     restart_agents(&lab, 1..=1, &[], &[]);
-    for id in [&restored, &orphaned] {
+    wait_until(&lab, "the change to be noticed", || job(&lab, &edited)["unsaved"] == 1);
+    assert!(note(&lab, &edited).contains("list has changed"));
+    let mark = record_file(&disturbed, "checkpoint");
+    wait_until(&lab, "the signal to be noticed", || lab.node(1).run(&["test", "-x", &mark]).is_ok());
+    for id in [&restored, &disturbed, &orphaned] {
         let helper =
             format!("kill -KILL $(pgrep -P {} -u 0,{} -f helper)", parent_of(&lab, id), User::Worker.id());
         lab.node(1).run(&["sh", "-ec", &helper]).unwrap();
     }
     assert_eq!(shell.wait(&orphaned), 75);
     shell.run(&format!("homing resume {restored}"));
+    assert_fails(&shell, &format!("homing resume {disturbed}"), 6, "a signal, a connection or other input");
 
     let draining = lab.node(1).start_homing(&["drain", "n1", "--wait", "--suspend"]).unwrap();
     let waits_for_both = |text: String| {
@@ -148,16 +159,20 @@ pub(super) fn through_failures() {
         (0, "waiting\nkept".into())
     );
     drop(draining);
+    wait_until(&lab, "the drain's new checkpoint", || job(&lab, &edited)["unsaved"] == 0);
 
-    shell.run(&format!("kill -TERM {pid}"));
+    // Only the shutdown has the time to save these.
+    shell.run(&format!("sh -ec 'echo third >>list; kill -TERM {pid}'"));
     shut_down(&lab);
     assert_eq!(proc_file(&lab, pid, "stat"), "");
     reboot(&mut lab);
     let shell = Shell::on_disk(&lab, "failures");
     run_as(User::Root, &shell, "homing undrain n1");
     assert_eq!([&lost, &restored].map(|id| shell.wait(id)), [75, 0]);
-    assert_fails(&shell, &format!("homing resume {signalled}"), 6, "a signal, a connection or other input");
-    assert_eq!(finish(&shell, &signalled), "waiting\nrestored");
+    shell.run(&format!("homing resume {signalled}"));
+    assert_eq!(shell.wait(&signalled), 143);
+    assert_eq!(finish(&shell, &disturbed), "waiting\nrestored");
+    assert_eq!(finish(&shell, &edited), "waiting\nrestored\nfirst\nsecond\nthird");
 }
 
 /// A job with a device gives up its core, and nothing else.

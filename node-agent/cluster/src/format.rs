@@ -84,9 +84,9 @@ impl Command {
             Retire, RevokeToken, Rotate, SetAddress,
         };
         use queue::Command::{
-            AwaitHome, Cancel, CancelWaiting, Claim, ClaimWithMemory, Configure, DeclareDevices, Ended,
-            GuestCpu, Hold, MoveMemory, Resume, Started, Submit, SuspendRefused, Suspended, Unclaim, Update,
-            UsedStoredScript,
+            AwaitHome, Cancel, CancelWaiting, CheckpointChecked, Claim, ClaimWithMemory, Configure,
+            DeclareDevices, Ended, GuestCpu, Hold, MoveMemory, Resume, Started, Submit, SuspendRefused,
+            Suspended, Unclaim, Update, UsedStoredScript,
         };
         // There is no wildcard, so that a new command does not compile without a format.
         match self {
@@ -94,6 +94,7 @@ impl Command {
             Command::Queue(Suspended { suspension, .. }) if !is_default(&suspension.kept) => {
                 StorageFormat::V4
             }
+            Command::Queue(CheckpointChecked { .. }) => StorageFormat::V4,
             Command::Queue(Configure(changes)) => queue::SettingChange::required_format(changes),
             Command::Queue(
                 UsedStoredScript { .. }

@@ -36,6 +36,7 @@ mod copy;
 mod kept;
 mod link;
 mod pool;
+mod renewal;
 mod resume;
 mod signals;
 mod spawn;

@@ -201,6 +201,10 @@ impl AttemptReconciler {
                     }
                     return Ok(None);
                 }
+                (AttemptAction::Wait, _) if desired == DesiredState::Suspended => {
+                    drop(state);
+                    return self.report_unusable_checkpoint().await.map(|()| None);
+                }
                 (AttemptAction::Wait | AttemptAction::ReportStart | AttemptAction::Stop, program) => {
                     return Ok(program);
                 }

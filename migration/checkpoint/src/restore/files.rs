@@ -55,6 +55,14 @@ impl Description {
             .map_or_else(|state| state, |found| file.compare(&found))
     }
 
+    /// Describes a file that would keep a job from being restored now.
+    pub(crate) fn first_changed_file(&self) -> Option<String> {
+        match Files::check(self, GrownOutput::KeepAppended).err()? {
+            RestoreError::ChangedFiles(files) | RestoreError::GrownFiles(files) => files.into_iter().next(),
+            other => Some(other.to_string()),
+        }
+    }
+
     /// Opens what is now at a used path, unless its owner or mode show that it is another file.
     fn pin(&self, path: &Path, is_written: bool) -> Result<PathFd, FileState> {
         let found = PathFd::locate(path).map_err(FileState::Unreadable)?;

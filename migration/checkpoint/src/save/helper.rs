@@ -24,7 +24,7 @@ use nix::sys::signal::{SigSet, Signal};
 use rustix::thread::CapabilitySet;
 
 use super::inspect::{Inspection, inspect};
-use super::kept::Keeper;
+use super::kept::{Keeper, SavedTree};
 use super::release::Content;
 use super::tcp::KilledConnections;
 use super::temporary::{Candidates, later, update};
@@ -78,17 +78,20 @@ pub fn serve(
     let mut late_calls = Vec::new();
     let report = match carry_out(link, &order, &file, user, mounts, agent, &mut late_calls) {
         Ok(None) => Report::Done,
-        Ok(Some(keeper)) => {
+        Ok(Some((keeper, content))) => {
             // If the client has gone, the keeper finds that out too, and kills the tree.
             let _ = link.send(&Report::Done, None);
-            return keeper.serve(link, &file);
+            return keeper.serve(link, file, content, &|link, tree, waiter| {
+                let saved = save_again(link, tree, user, mounts, agent, waiter);
+                let (report, saved) = match saved {
+                    Ok(saved) => (Report::Done, Some(saved)),
+                    Err(error) => (failure_report(error), None),
+                };
+                let _ = link.send(&report, None);
+                saved
+            });
         }
-        Err(SaveError::Obstacles(why)) => Report::Failed { is_refusal: true, why: first_reasons(why) },
-        Err(error) => {
-            let is_refusal =
-                matches!(error, SaveError::Refused(_) | SaveError::Freeze(_) | SaveError::Capture(_));
-            Report::Failed { is_refusal, why: vec![error_chain(&error)] }
-        }
+        Err(error) => failure_report(error),
     };
     let sent = link.send(&report, None);
     drop(file);
@@ -177,6 +180,14 @@ fn read_as_user(
     Ok(checkpoint)
 }
 
+fn failure_report(error: SaveError) -> Report {
+    let is_refusal = matches!(error, SaveError::Refused(_) | SaveError::Freeze(_) | SaveError::Capture(_));
+    match error {
+        SaveError::Obstacles(why) => Report::Failed { is_refusal: true, why: first_reasons(why) },
+        error => Report::Failed { is_refusal, why: vec![error_chain(&error)] },
+    }
+}
+
 fn first_reasons(mut reasons: Vec<String>) -> Vec<String> {
     let more = reasons.len().saturating_sub(REASONS_MAX);
     reasons.truncate(REASONS_MAX);
@@ -193,7 +204,7 @@ fn carry_out(
     mounts: &Mounts,
     agent: &dyn Agent,
     late_calls: &mut Vec<TimedCall>,
-) -> Result<Option<Keeper>, SaveError> {
+) -> Result<Option<(Keeper, Content)>, SaveError> {
     let is_for_owner = order.job.is_none() && caller.uid == 0;
     let user = if is_for_owner { Credentials::of_process(order.program)? } else { caller.clone() };
     if order.expected.is_some_and(|expected| expected.uid != user.uid) {
@@ -210,7 +221,7 @@ fn carry_out(
             Saves::Everything => {
                 Ok(Selection::Checkpoint(Box::new(inspect(tree, order, &user, mounts, &waiter)?)))
             }
-            Saves::Memory => Content::of_private_memory(tree).map(Selection::Memory),
+            Saves::Memory => Content::of_private_memory(tree, &waiter).map(Selection::Memory),
             Saves::Nothing => Ok(Selection::Memory(Content::default())),
         });
         selected.inspect_err(|_| thaw(tree))
@@ -235,12 +246,31 @@ fn carry_out(
                 let connections = KilledConnections::hold(&tree, &inspection.description);
                 return tree.kill(&waiter).map(|()| connections.reset()).map(|()| None);
             }
-            let (content, description) = inspection.into_parts();
-            (content, Some(description))
+            let (content, saved) = SavedTree::of(*inspection);
+            (content, Some(saved))
         }
     };
     tree.set_dies_with_helper(true)?;
-    Ok(Some(Keeper { tree, content, saved, waiter }))
+    Ok(Some((Keeper { tree, saved, waiter }, content)))
+}
+
+/// Receives another order for a kept tree that has its memory, and writes a new checkpoint.
+fn save_again(
+    link: &Link,
+    tree: &mut FrozenTree,
+    user: &Credentials,
+    mounts: &Mounts,
+    agent: &dyn Agent,
+    waiter: &Waiter,
+) -> Result<(File, Inspection), SaveError> {
+    let (order, file) = link.receive_with_fd::<Order>()?;
+    let file = File::from(file.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidInput))?);
+    tree.note_pending_signals();
+    let mut inspection = inspect(tree, &order, user, mounts, waiter)?;
+    let bytes = write(link, &file, &mut inspection, &order, mounts, agent)?;
+    disks::sync_local(&procfs::mount_table(order.program)?, mounts)?;
+    commit(link, &file, &inspection, bytes, &order, tree)?;
+    Ok((file, inspection))
 }
 
 /// What is to be written of a frozen tree.

@@ -48,11 +48,14 @@ pub(super) struct Content {
 impl Content {
     /// Selects the private memory of a tree that cannot be saved. The obstacles are those of a migration, because they
     /// include all that lets the kernel or a device use the pages of a frozen process.
-    pub(super) fn of_private_memory(tree: &FrozenTree) -> Result<Content, SaveError> {
+    pub(super) fn of_private_memory(tree: &mut FrozenTree, waiter: &Waiter) -> Result<Content, SaveError> {
         let mut content = Content::default();
         for (index, member) in tree.members.iter().enumerate() {
             let Some(frozen) = tree.frozen.get(&member.pid) else { continue };
-            let (layout, ranges) = check_releasable(frozen, tree)
+            let checked = check_releasable(frozen, tree);
+            let Some(frozen) = tree.frozen.get_mut(&member.pid) else { continue };
+            let (layout, ranges) = checked
+                .and_then(|()| process::check_no_dispatch(frozen, waiter))
                 .and_then(|()| releasable_pages(member.pid))
                 .map_err(|error| error.in_process(member.pid))?;
             let owner = AreaOwner::Process(index);
@@ -81,7 +84,6 @@ fn check_releasable(frozen: &FrozenProcess, tree: &FrozenTree) -> Result<(), Sav
     if !reasons.is_empty() {
         return Err(SaveError::Obstacles(reasons));
     }
-    process::check_no_dispatch(frozen)?;
     Ok(RecoveryArea::find_unused(frozen).map(drop)?)
 }
 
@@ -112,7 +114,7 @@ impl Released {
             released.timers.insert(pid, timers);
         }
         released.content = content;
-        for owner in std::mem::take(&mut released.content.anonymous_files).into_iter().map(AreaOwner::File) {
+        for owner in released.content.anonymous_files.clone().into_iter().map(AreaOwner::File) {
             // After an error the memory stays.
             let _ = released.release_file(owner);
         }
@@ -153,6 +155,11 @@ impl Released {
             })
         };
         Ok(content::for_each_block(self.content.bytes(), copy, |_| Ok(()))?)
+    }
+
+    /// Returns the content of a refilled tree, so that it can be released again.
+    pub(super) fn into_content(self) -> Content {
+        self.content
     }
 
     /// Lets the timers and timeouts of a refilled tree run again.

@@ -81,7 +81,8 @@ pub(crate) fn node_work(handle: &ClusterHandle, peers: &Peers, name: &str) -> Re
         node_id_by_name(&handle.state().borrow(), name, &format!("cannot determine whether {name} is idle"))?;
     let state = handle.state().borrow().clone();
     let running = || state.queue.running_tasks().filter(|(_, _, task)| task.state.node() == Some(node));
-    let unsaved = || state.queue.suspended_tasks().filter(|(.., it)| it.node == node && !it.is_saved());
+    let unsaved =
+        || state.queue.suspended_tasks().filter(|(.., it)| it.node == node && !it.survives_reboot());
     let tasks = running().map(|(id, job, task)| {
         job.task_label(id.index)
             + task.suspend_refusal().map_or("", |_| " (cannot be suspended; see homing jobs)")

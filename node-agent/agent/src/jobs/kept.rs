@@ -6,9 +6,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::State as ClusterState;
-use cluster::format::is_default;
 use cluster::queue::TaskId;
+use cluster::{State as ClusterState, StorageFormat};
 use jobs::reconcile::{kill_kept_processes, wake_parent};
 use jobs::record::{StartedProcess, TaskRecord};
 use jobs::step::DesiredState;
@@ -33,6 +32,8 @@ struct Attempt {
     frozen: Option<StartedProcess>,
     /// The time limit that the parent has been told to enforce during the suspension, if it has been told anything.
     time_rule: Option<(bool, Option<u64>)>,
+    /// Whether the parent has been allowed to renew the checkpoint, if it has been told anything.
+    may_renew: Option<bool>,
 }
 
 impl KeptTasks {
@@ -40,7 +41,7 @@ impl KeptTasks {
     pub(super) fn load(records_dir: &Path) -> KeptTasks {
         let kept = TaskRecord::list(records_dir).into_iter().filter_map(|(task, record)| {
             let (frozen, number) = (Some(record.kept_program()?), record.attempt()?);
-            Some((task, Attempt { number, record, frozen, time_rule: None }))
+            Some((task, Attempt { number, record, frozen, time_rule: None, may_renew: None }))
         });
         KeptTasks { attempts: kept.collect(), kills: Vec::new() }
     }
@@ -55,14 +56,14 @@ impl KeptTasks {
         &mut self
             .attempts
             .entry(task)
-            .or_insert(Attempt { number, record, frozen: None, time_rule: None })
+            .or_insert(Attempt { number, record, frozen: None, time_rule: None, may_renew: None })
             .frozen
     }
 
     /// Notes that an attempt's program runs. Returns whether it was frozen.
     pub(super) fn on_running(&mut self, task: TaskId) -> bool {
         self.attempts.get_mut(&task).is_some_and(|attempt| {
-            attempt.time_rule = None;
+            (attempt.time_rule, attempt.may_renew) = (None, None);
             attempt.frozen.take().is_some()
         })
     }
@@ -115,24 +116,31 @@ impl Jobs {
             .collect()
     }
 
-    /// Passes the time limits of suspended tasks to their parents, and reports those tasks that have ended by themselves.
+    /// Tells the parents of suspended tasks their time limits and whether they may renew a checkpoint. Reports the tasks
+    /// that have ended by themselves, and the checkpoints that have become unusable.
     pub(super) fn check_suspended_tasks(&mut self) {
         let (state, me) = (self.cluster_state(), self.me.id);
-        let own = state.queue.suspended_tasks().filter(|(.., it)| it.node == me && !is_default(&it.kept));
-        for (id, job, suspension) in own {
+        let may_renew = state.drains.get(me).is_some()
+            && !state.queue.running_tasks().any(|(.., task)| task.state.node() == Some(me));
+        for (id, job, suspension) in state.queue.suspended_tasks().filter(|(.., it)| it.node == me) {
             let number = job.stored_task(id.index).map_or(0, |task| task.attempt);
             let record = TaskRecord::for_attempt(&self.records_dir, id, number);
-            if matches!(record.status(), Ok(Some(_)))
-                || !suspension.is_saved() && record.kept_program().is_none()
-            {
+            let has_news = || {
+                matches!(record.status(), Ok(Some(_)))
+                    || !suspension.is_saved() && record.kept_program().is_none()
+                    || suspension.kept.needs_report_of(record.unusable_checkpoint().as_ref())
+            };
+            if state.format() >= StorageFormat::V4 && has_news() {
                 self.local_tasks.entry(id).or_default().needs_reconciling = true;
                 self.reconcile_task(job, id, number, Some(DesiredState::Suspended), None);
             }
+            let Some(attempt) = self.kept.attempts.get_mut(&id) else { continue };
             let rule @ (counts, limit_ms) = (job.counts_time_of(suspension), job.spec.time_limit_ms);
-            if let Some(attempt) =
-                self.kept.attempts.get_mut(&id).filter(|attempt| attempt.time_rule != Some(rule))
-            {
+            if attempt.time_rule != Some(rule) {
                 attempt.time_rule = record.set_time_rule(counts, limit_ms).is_ok().then_some(rule);
+            }
+            if attempt.may_renew != Some(may_renew) {
+                attempt.may_renew = record.allow_renewal(may_renew).is_ok().then_some(may_renew);
             }
         }
     }

@@ -229,12 +229,12 @@ fn task_range(job: &Job, task_index: Option<u32>) -> RangeInclusive<TaskId> {
     task(task_index.unwrap_or(0))..=task(task_index.unwrap_or(u32::MAX))
 }
 
-/// Counts the suspended tasks without a checkpoint: those of the whole job, or only `task`.
+/// Counts the suspended tasks without a usable checkpoint: those of the whole job, or only `task`.
 fn unsaved_count(job: &Job, task: Option<&Task>, is_whole_job: bool) -> u32 {
     if is_whole_job {
-        job.suspended_tasks().map(|(_, suspension)| u32::from(!suspension.is_saved())).sum()
+        job.suspended_tasks().map(|(_, suspension)| u32::from(!suspension.survives_reboot())).sum()
     } else {
-        task.and_then(Task::suspension).is_some_and(|suspension| !suspension.is_saved()).into()
+        task.and_then(Task::suspension).is_some_and(|suspension| !suspension.survives_reboot()).into()
     }
 }
 

@@ -188,7 +188,9 @@ pub(super) fn describe(job: &Job, task: &Task, may_read: bool) -> Option<String>
     let is_timed = job.counts_time_of(suspension) && job.spec.time_limit_ms.is_some();
     let kept = &suspension.kept;
     let unsaved = kept.unsaved_reason.as_ref().map(|reason| with_reason(describe_unsaved(kept), reason));
-    let parts = [state, is_timed.then(|| "its time limit runs on".into()), unsaved];
+    let unusable = kept.unusable.as_ref();
+    let unusable = unusable.map(|it| with_reason("its checkpoint would not do after a reboot", &it.reason));
+    let parts = [state, is_timed.then(|| "its time limit runs on".into()), unsaved, unusable];
     parts.into_iter().flatten().reduce(|text, part| format!("{text}; {part}"))
 }
 

@@ -131,7 +131,7 @@ pub(super) async fn suspend_jobs(common: &CommonArgs, args: JobListArgs) -> Resu
             && row.unsaved > 0
         {
             let why = row.note_parts().into_iter().filter(|part| part.code == ReasonCode::Suspended);
-            let what = format!("job {} has no checkpoint", row.id);
+            let what = format!("job {} would not survive a reboot", row.id);
             warn(
                 common,
                 &Failure::with_texts(ExitCode::Done, what, why.map(String::from).collect::<Vec<_>>()),

@@ -203,6 +203,19 @@ pub enum Command {
         /// Time of the refusal.
         at_unix_ms: u64,
     },
+    /// The home reports whether the checkpoint of a suspended task could be restored after a reboot.
+    CheckpointChecked {
+        /// The suspended task.
+        task: TaskId,
+        /// Attempt number.
+        attempt: u32,
+        /// The task's home node.
+        node: NodeId,
+        /// The number of the suspension.
+        suspension: u32,
+        /// Set if it could not.
+        unusable: Option<super::UnusableCheckpoint>,
+    },
 }
 
 /// A job submission.

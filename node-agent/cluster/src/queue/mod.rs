@@ -87,7 +87,9 @@ pub use share::UserShare;
 pub use spec::check_name;
 pub use spec::{Dependency, ExecEnvironment, Home, JobSpec, OsBytes, ProgramSpec, ResourceLimit, Restart};
 pub use spec_error::SpecError;
-pub use suspension::{KeptTask, SUSPEND_RETRY_MS, SuspendCause, SuspendRequest, Suspension};
+pub use suspension::{
+    KeptTask, SUSPEND_RETRY_MS, SuspendCause, SuspendRequest, Suspension, UnusableCheckpoint,
+};
 pub use update::{CHANGES_MAX, JobChange};
 pub use usage::{AttemptUsage, RecordedAttempt, UsageRecord};
 
@@ -196,6 +198,9 @@ impl Queue {
             Command::SuspendRefused { task, attempt, node, reason, at_unix_ms } => {
                 self.refuse_suspension((task, attempt, node), reason, at_unix_ms)?
             }
+            Command::CheckpointChecked { task, attempt, node, suspension, unusable } => {
+                self.set_unusable_checkpoint((task, attempt, node), suspension, unusable)?
+            }
             Command::CancelWaiting { job, by, at_unix_ms } => {
                 self.cancel_only_waiting(job, by, at_unix_ms)?
             }
@@ -285,6 +290,7 @@ impl Queue {
             Command::Suspended { suspension, .. } => suspension.node == node,
             Command::Started { node: home, .. }
             | Command::SuspendRefused { node: home, .. }
+            | Command::CheckpointChecked { node: home, .. }
             | Command::UsedStoredScript { node: home, .. }
             | Command::MoveMemory { node: home, .. }
             | Command::AwaitHome { node: home, .. }

@@ -60,9 +60,34 @@ pub struct KeptTask {
     pub memory_bytes: u64,
     /// Whether it is only stopped because its owner has asked for that. The queue sets this.
     pub is_stopped_by_owner: bool,
+    /// Set while its checkpoint could not be restored after a reboot.
+    pub unusable: Option<UnusableCheckpoint>,
+}
+
+/// A checkpoint that would leave its job held after a reboot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnusableCheckpoint {
+    /// Why, such as a change of an open file. This can name the user's files.
+    pub reason: String,
+    /// Whether its home has failed to write a new one.
+    pub is_renewal_refused: bool,
 }
 
 impl KeptTask {
+    /// Returns whether its home knows more about the checkpoint. The reasons are not compared, because the queue truncates its own.
+    #[must_use]
+    pub fn needs_report_of(&self, unusable: Option<&UnusableCheckpoint>) -> bool {
+        let state = |it: Option<&UnusableCheckpoint>| it.map(|it| it.is_renewal_refused);
+        state(self.unusable.as_ref()) != state(unusable)
+    }
+
+    /// Returns whether the task counts towards its user's caps as if it ran. Its owner could otherwise fill a cap with
+    /// other jobs, and so keep its memory and devices without a time limit.
+    #[must_use]
+    pub fn stays_within_caps(&self) -> bool {
+        self.is_only_stopped && !self.is_stopped_by_owner
+    }
+
     /// Returns the part of a task's reservation of memory that continues.
     #[must_use]
     pub fn reserved_bytes(&self, spec: &JobSpec) -> u64 {
@@ -75,6 +100,18 @@ impl Suspension {
     #[must_use]
     pub fn is_saved(&self) -> bool {
         self.kept.unsaved_reason.is_none()
+    }
+
+    /// Returns whether the task would continue after a reboot of its home.
+    #[must_use]
+    pub fn survives_reboot(&self) -> bool {
+        self.is_saved() && self.kept.unusable.is_none()
+    }
+
+    /// Returns whether only its end can make a reboot safe, so that it may continue at a drained home.
+    #[must_use]
+    pub fn must_finish_before_reboot(&self) -> bool {
+        !self.is_saved() || self.kept.unusable.as_ref().is_some_and(|unusable| unusable.is_renewal_refused)
     }
 }
 
@@ -255,6 +292,7 @@ impl Queue {
         suspension.resume_error = suspension.resume_error.map(|reason| job.truncated_reason(reason));
         suspension.kept.unsaved_reason =
             suspension.kept.unsaved_reason.map(|reason| job.truncated_reason(reason));
+        suspension.kept.unusable = None;
         suspension.kept.is_stopped_by_owner = suspension.kept.is_only_stopped
             && suspension.cause == SuspendCause::Request
             && !job.marks.is_held_by_root;
@@ -279,6 +317,26 @@ impl Queue {
         if was_requested && job.waiting_count() == 0 && !job.tasks.values().any(Task::is_suspension_requested)
         {
             job.lift_hold();
+        }
+        Ok(())
+    }
+
+    /// Records whether the checkpoint of a suspended task could be restored after a reboot.
+    pub(super) fn set_unusable_checkpoint(
+        &mut self,
+        (id, attempt, node): (TaskId, u32, NodeId),
+        number: u32,
+        unusable: Option<UnusableCheckpoint>,
+    ) -> Result<(), Refused> {
+        let job = self.job_of_task_mut(id)?;
+        let task = job.stored_task(id.index).filter(|task| task.attempt == attempt);
+        if task.and_then(Task::suspension).is_none_or(|it| (it.node, it.number) != (node, number)) {
+            return Err(stale_error(job, id, attempt));
+        }
+        let unusable =
+            unusable.map(|it| UnusableCheckpoint { reason: job.truncated_reason(it.reason), ..it });
+        if let Some(suspension) = &mut job.tasks.entry(id.index).or_default().marks.last_suspension {
+            suspension.kept.unusable = unusable;
         }
         Ok(())
     }

@@ -10,8 +10,10 @@ use super::{NodeCapacity, WaitReason, find_home};
 pub struct SuspendedAt {
     /// The only node that can claim it.
     pub home: NodeId,
+    /// Whether its user's load already includes it.
+    pub(crate) is_within_caps: bool,
     kept_bytes: u64,
-    is_saved: bool,
+    must_finish: bool,
 }
 
 impl SuspendedAt {
@@ -19,7 +21,12 @@ impl SuspendedAt {
     #[must_use]
     pub fn of(spec: &JobSpec, suspension: &Suspension) -> SuspendedAt {
         let kept_bytes = suspension.kept.reserved_bytes(spec);
-        SuspendedAt { home: suspension.node, kept_bytes, is_saved: suspension.is_saved() }
+        SuspendedAt {
+            home: suspension.node,
+            is_within_caps: suspension.kept.stays_within_caps(),
+            kept_bytes,
+            must_finish: suspension.must_finish_before_reboot(),
+        }
     }
 
     /// Returns what the task needs beyond what it has kept. Its devices stay listed, because its cores must be beside them.
@@ -34,7 +41,7 @@ impl SuspendedAt {
         let home = nodes.iter().position(|node| node.id == self.home);
         let name = home.map(|index| nodes[index].name.clone()).unwrap_or_default();
         let spec = JobSpec { home: Home::Node(name), ..self.remaining_needs(spec) };
-        let Some(drained) = home.filter(|index| !self.is_saved && nodes[*index].is_drained) else {
+        let Some(drained) = home.filter(|index| self.must_finish && nodes[*index].is_drained) else {
             return find_home(&spec, nodes);
         };
         let mut nodes = nodes.to_vec();

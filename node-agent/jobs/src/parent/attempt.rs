@@ -23,6 +23,7 @@ use tokio::time::{sleep, timeout};
 use super::copy::{CopyProgress, copy_output};
 use super::kept::{Keeper, KeptProcesses, ThawError, Wakeup, lost_with_helper};
 use super::link::{DONE_MESSAGE, IDLE_MESSAGE, RUNNING_MESSAGE};
+use super::renewal::Occasion;
 use super::resume::{RestoreFailure, ResumeError, Resumption};
 use super::signals::{ParentSignals, lost_in_shutdown};
 use super::spawn::{RunningProgram, WaitingChild};
@@ -323,6 +324,16 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
             (self.notify_agent)(RUNNING_MESSAGE).await;
             let lock = match keeper.wait(&mut kept, time_limit, signals).await {
                 Wakeup::Resume(lock) => lock,
+                Wakeup::Renew(occasion) => {
+                    let began = Instant::now();
+                    let is_alive;
+                    (kept, is_alive) = keeper.renew(kept, occasion, signals).await;
+                    if occasion == Occasion::Shutdown || !is_alive {
+                        break (None, keeper.kill(kept).await);
+                    }
+                    time_limit.discount(began.elapsed());
+                    continue;
+                }
                 Wakeup::Discard(lost) => {
                     break (Some(lost).filter(|_| !suspended.is_saved()), keeper.kill(kept).await);
                 }

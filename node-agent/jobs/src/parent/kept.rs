@@ -5,6 +5,8 @@
 
 use std::fs::File;
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use checkpoint::save::kept::KeptTree;
@@ -13,6 +15,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
+use super::renewal::{Occasion, Renewals};
 use super::signals::{ParentSignals, lost_in_shutdown};
 use super::suspend::patience;
 use super::time_limit::TimeLimit;
@@ -28,11 +31,14 @@ pub(super) struct KeptProcesses {
     /// Its lock tells others that the processes exist.
     pub(super) checkpoint: File,
     pub(super) state: KeptTask,
+    pub(super) renewals: Renewals,
 }
 
 /// Why a parent stops waiting.
 pub(super) enum Wakeup {
     Resume(RecordLock),
+    /// The checkpoint is to be [renewed](Keeper::renew). For a shutdown, the processes must go afterwards.
+    Renew(Occasion),
     /// The processes must go. The attempt has this result unless it is saved.
     Discard(AttemptEnd),
     /// The attempt has this result, unless the agent has recorded one.
@@ -93,13 +99,19 @@ impl Keeper<'_> {
         let is_killed = self.program.process().is_none();
         let (record, is_alive) = (self.record, kept.tree.poll().is_ok());
         self.note_disturbance(kept.tree.is_disturbed);
+        kept.renewals.record(&kept.tree);
         time_limit.update(record);
         if record.is_stop_requested() || self.has_ended() {
             Some(Wakeup::End(record.requested_attempt_end().unwrap_or(AttemptEnd::Signal(libc::SIGKILL))))
-        } else if signals.shutdown_end().await.is_some()
-            || ShutdownMark::beside(&self.launch.wardens).exists()
-        {
+        } else if signals.shutdown_end().await.is_some() {
             Some(Wakeup::Discard(lost_in_shutdown()))
+        } else if ShutdownMark::beside(&self.launch.wardens).exists() {
+            let is_saved = is_alive && kept.state.unsaved_reason.is_none();
+            Some(if is_saved {
+                Wakeup::Renew(Occasion::Shutdown)
+            } else {
+                Wakeup::Discard(lost_in_shutdown())
+            })
         } else if !is_alive {
             Some(Wakeup::Discard(lost_with_helper()))
         } else if is_killed {
@@ -110,8 +122,44 @@ impl Keeper<'_> {
             let lock = self.lock().await.filter(|_| !self.has_ended());
             Some(lock.map_or(Wakeup::End(AttemptEnd::Signal(libc::SIGKILL)), Wakeup::Resume))
         } else {
-            None
+            kept.renewals.is_due(&kept.tree).then_some(Wakeup::Renew(Occasion::Drain))
         }
+    }
+
+    /// Tries to write a new checkpoint. Also returns whether the processes can still continue.
+    pub(super) async fn renew(
+        &self,
+        mut kept: KeptProcesses,
+        occasion: Occasion,
+        signals: &mut ParentSignals,
+    ) -> (KeptProcesses, bool) {
+        let renewal = kept.renewals.prepare(occasion);
+        let is_abandoned = Arc::clone(&renewal.is_abandoned);
+        let mut work = spawn_blocking(move || (renewal.run(&mut kept.tree, &mut kept.checkpoint), kept));
+        let joined = loop {
+            tokio::select! {
+                joined = &mut work => break joined,
+                signal = signals.recv() => if let Some(signal) = signal {
+                    tree::signal_as_root(self.program, signal).await;
+                } else {
+                    // Init signals the processes too, and a restore must not deliver that.
+                    is_abandoned.store(true, Ordering::Relaxed);
+                    break work.await;
+                },
+            }
+        };
+        let (outcome, mut kept) =
+            joined.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        let is_alive = outcome.is_ok();
+        let refusal = outcome.unwrap_or_else(|error| Err(error.to_string())).err();
+        if let Some(reason) = &refusal {
+            tracing::warn!(
+                "cannot renew the checkpoint of a suspended job: {}",
+                transport::escape::line(reason)
+            );
+        }
+        kept.renewals.on_tried(refusal);
+        (kept, is_alive)
     }
 
     /// Returns whether the agent has recorded a result, or has removed the record.
@@ -132,14 +180,14 @@ impl Keeper<'_> {
 
     /// Gives the processes their memory back, withdraws the suspension, and lets them run.
     pub(super) async fn thaw(&self, lock: &RecordLock, kept: KeptProcesses) -> Result<(), ThawError> {
-        let KeptProcesses { mut tree, checkpoint, state } = kept;
+        let KeptProcesses { mut tree, checkpoint, state, renewals } = kept;
         let lost = |error: io::Error| ThawError::Lost(format!("it was lost while it was resumed: {error}"));
         let [for_refill, for_thaw] = [(); 2].map(|()| patience(self.record, self.launch));
         let refill = spawn_blocking(move || (tree.refill(&for_refill), tree));
         let tree = match refill.await.map_err(|error| lost(error.into()))? {
             (Ok(Ok(())), tree) => tree,
             (Ok(Err(reason)), tree) => {
-                return Err(ThawError::Failed(KeptProcesses { tree, checkpoint, state }, reason));
+                return Err(ThawError::Failed(KeptProcesses { tree, checkpoint, state, renewals }, reason));
             }
             (Err(_), tree) => {
                 self.note_disturbance(tree.is_disturbed);

@@ -114,6 +114,8 @@ impl Supervisor {
                     let reason = "the process that was suspending it has died".into();
                     break Some(StopReason::FoundByParent(AttemptEnd::Lost { reason }));
                 }
+                // The attempt's end answers the request.
+                (Err(SuspendError::Refused(_)), _) if self.program.process().is_none() => {}
                 (Err(SuspendError::Refused(reason)), _) => {
                     if let Err(error) = self.record.refuse_suspension(&reason) {
                         tracing::warn!(%error, "cannot record that the job is not suspended: {reason}");

@@ -19,6 +19,7 @@ use machine::sys::pidfd;
 use tokio::task::spawn_blocking;
 
 use super::kept::KeptProcesses;
+use super::renewal::Renewals;
 use crate::launch::Launch;
 use crate::quota::check_checkpoint_size;
 use crate::record::{Keeping, Mark, StartedProcess, TaskRecord};
@@ -70,7 +71,7 @@ impl Suspender {
         };
         let mut refusals = Vec::new();
         for saves in choices.iter().copied() {
-            let (link, checkpoint) = match self.save(program, cause, Some(saves)) {
+            let (link, checkpoint, order) = match self.save(program, cause, Some(saves)) {
                 Err(SuspendError::Refused(reason)) => {
                     refusals.push(reason);
                     continue;
@@ -94,18 +95,19 @@ impl Suspender {
                 memory_bytes: Some(tree.memory_bytes).filter(|bytes| *bytes >= KEPT_BYTES_MIN).unwrap_or(0),
                 ..KeptTask::default()
             };
-            return Ok(Some(KeptProcesses { tree, checkpoint, state }));
+            let renewals = Renewals::new(self.record.clone(), self.launch.clone(), order);
+            return Ok(Some(KeptProcesses { tree, checkpoint, state, renewals }));
         }
         Err(SuspendError::Refused(refusals.pop().unwrap_or_default()))
     }
 
-    /// Returns the link to the helper, and the locked file.
+    /// Returns the link to the helper, the locked file, and the order.
     fn save(
         &self,
         program: &StartedProcess,
         cause: SuspendCause,
         keeps: Option<Saves>,
-    ) -> Result<(Link, File), SuspendError> {
+    ) -> Result<(Link, File, Order), SuspendError> {
         let refused = |error: io::Error| SuspendError::Refused(format!("its home cannot save it: {error}"));
         let file = self.record.create_checkpoint(self.launch.owner.uid).map_err(refused)?;
         // A signal that arrives during the commit is lost, so nothing slow is left for it.
@@ -128,7 +130,7 @@ impl Suspender {
         let mut destination =
             RecordFile { suspender: self, file, helper, began: Instant::now(), is_committed: false };
         match save::save(&link, &order, &mut destination, "") {
-            Ok(_) => Ok((link, destination.file)),
+            Ok(_) => Ok((link, destination.file, order)),
             Err(_) if destination.is_committed => Err(SuspendError::Interrupted),
             Err(failure) => {
                 Err(SuspendError::Refused(failure.why.join("; ").chars().take(REASON_CHARS_MAX).collect()))

@@ -119,6 +119,21 @@ impl AttemptReconciler {
         .await
     }
 
+    /// Reports whether the checkpoint of a suspended task could be restored after a reboot, if that has changed.
+    pub(super) async fn report_unusable_checkpoint(&self) -> Result<(), ReconcileError> {
+        let Some(known) = self.job.stored_task(self.task.index).and_then(Task::suspension) else {
+            return Ok(());
+        };
+        let read = |record: &TaskRecord| Ok(record.unusable_checkpoint());
+        let unusable = self.access_record("read its record", read).await?;
+        if known.kept.needs_report_of(unusable.as_ref()) {
+            let (task, attempt, node, suspension) = (self.task, self.attempt, self.node, known.number);
+            self.propose_update(Command::CheckpointChecked { task, attempt, node, suspension, unusable })
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Reports a suspension. Returns false if it has recorded a loss instead: a job that may be restarted does not wait
     /// for its owner when it cannot be resumed.
     pub(super) async fn report_suspension(

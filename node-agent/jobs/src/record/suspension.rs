@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown, symlink};
 use std::path::PathBuf;
 
-use cluster::queue::{AttemptEnd, KeptTask, SuspendCause};
+use cluster::queue::{AttemptEnd, KeptTask, SuspendCause, UnusableCheckpoint};
 use machine::clock::unix_ms;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
@@ -161,15 +161,57 @@ impl TaskRecord {
         for name in [SUSPENDED_FILE, STARTED_PROCESS_FILE] {
             self.write_temporary(name, &())?;
         }
-        let file = File::options()
-            .read(true)
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(self.checkpoint_path())?;
+        self.create_locked(CHECKPOINT_FILE, uid)
+    }
+
+    fn create_locked(&self, name: &str, uid: u32) -> io::Result<File> {
+        let file =
+            File::options().read(true).write(true).create_new(true).mode(0o600).open(self.dir.join(name))?;
         flock(&file, FlockOperation::LockExclusive)?;
         fchown(&file, Some(uid), None)?;
         Ok(file)
+    }
+
+    /// Creates the file that is to replace the checkpoint of kept processes.
+    pub(crate) fn create_next_checkpoint(&self, uid: u32) -> io::Result<File> {
+        self.remove_next_checkpoint()?;
+        self.create_locked(NEXT_CHECKPOINT_FILE, uid)
+    }
+
+    /// Makes that file the checkpoint. Either survives a power cut, so the caller can sync the directory later.
+    pub(crate) fn replace_checkpoint(&self) -> io::Result<()> {
+        self.remove_updates()?;
+        fs::rename(self.dir.join(NEXT_CHECKPOINT_FILE), self.checkpoint_path())
+    }
+
+    pub(crate) fn remove_next_checkpoint(&self) -> io::Result<()> {
+        self.remove_if_exists(NEXT_CHECKPOINT_FILE)
+    }
+
+    /// Tells the parent of kept processes whether it may use its home's memory to renew the checkpoint.
+    ///
+    /// # Errors
+    /// Fails if the record cannot be changed.
+    pub fn allow_renewal(&self, is_allowed: bool) -> io::Result<()> {
+        if is_allowed {
+            File::create(self.dir.join(RENEW_FILE)).map(drop)
+        } else {
+            self.remove_if_exists(RENEW_FILE)
+        }
+    }
+
+    pub(crate) fn is_renewal_allowed(&self) -> bool {
+        self.dir.join(RENEW_FILE).exists()
+    }
+
+    pub(crate) fn set_unusable_checkpoint(&self, unusable: Option<&UnusableCheckpoint>) -> io::Result<()> {
+        unusable.map_or_else(|| self.remove_if_exists(UNUSABLE_FILE), |it| self.write_json(UNUSABLE_FILE, it))
+    }
+
+    /// Returns why the checkpoint of kept processes could not be restored after a reboot.
+    #[must_use]
+    pub fn unusable_checkpoint(&self) -> Option<UnusableCheckpoint> {
+        self.read_json(UNUSABLE_FILE).ok().flatten().filter(|_| self.keeps_processes())
     }
 
     pub(crate) fn open_checkpoint(&self) -> io::Result<File> {
@@ -183,7 +225,8 @@ impl TaskRecord {
     /// Returns the user of the checkpoint and the space that it takes, if there is one.
     pub(crate) fn checkpoint_usage(&self) -> Option<(u32, u64)> {
         let file = fs::metadata(self.checkpoint_path()).ok()?;
-        Some((file.uid(), (file.blocks() + self.update_blocks()) * 512))
+        let next_blocks = fs::metadata(self.dir.join(NEXT_CHECKPOINT_FILE)).map_or(0, |next| next.blocks());
+        Some((file.uid(), (file.blocks() + next_blocks + self.update_blocks()) * 512))
     }
 
     pub(crate) fn remove_checkpoint(&self) {
@@ -224,7 +267,9 @@ impl TaskRecord {
     }
 
     fn remove_checkpoint_files(&self) -> io::Result<()> {
-        self.remove_if_exists(CHECKPOINT_FILE).and_then(|()| self.remove_updates())
+        let names = [CHECKPOINT_FILE, NEXT_CHECKPOINT_FILE, UNUSABLE_FILE, RENEW_FILE];
+        names.into_iter().try_for_each(|name| self.remove_if_exists(name))?;
+        self.remove_updates()
     }
 
     pub(super) fn remove_if_exists(&self, name: &str) -> io::Result<()> {
@@ -238,6 +283,9 @@ const RESUME_FILE: &str = "resume";
 const TIME_COUNTS_FILE: &str = "time-counts";
 const REFUSAL_FILE: &str = "not-suspended";
 const CHECKPOINT_FILE: &str = "checkpoint";
+const NEXT_CHECKPOINT_FILE: &str = "checkpoint.next";
+const UNUSABLE_FILE: &str = "checkpoint-unusable";
+const RENEW_FILE: &str = "renew";
 const SUSPENDED_FILE: &str = "suspended";
 
 #[cfg(test)]

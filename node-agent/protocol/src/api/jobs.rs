@@ -329,7 +329,7 @@ pub struct JobRow {
     /// The parts of `note`, with their codes. An agent of release 0.3.0 or earlier sends none.
     #[serde(default, with = "added")]
     pub reasons: Vec<Reason>,
-    /// Number of suspended tasks that have no checkpoint, so that a reboot would end them.
+    /// Number of suspended tasks that would not continue after a reboot, because they have no usable checkpoint.
     #[serde(default, with = "added")]
     pub unsaved: u32,
 }

@@ -152,7 +152,8 @@ fn suspension_note(JobOrTask { job, task_index, task, .. }: JobOrTask<'_>, may_r
     let count = job.suspended_tasks().count();
     let failed = job.suspended_tasks().find(|(_, suspension)| suspension.resume_error.is_some());
     let failed = failed.map(|(id, _)| format!("; {id} could not be resumed")).unwrap_or_default();
-    let unsaved = match job.suspended_tasks().filter(|(_, suspension)| !suspension.is_saved()).count() {
+    let unsaved = match job.suspended_tasks().filter(|(_, suspension)| !suspension.survives_reboot()).count()
+    {
         0 => String::new(),
         count => format!("; {count} not saved, which a reboot would end"),
     };
