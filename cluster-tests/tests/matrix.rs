@@ -42,10 +42,9 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
 /// Returns the share of the programs that an interruption must succeed for.
 fn percent_min(interruption: Interruption) -> usize {
     match interruption {
-        Interruption::Suspension => 90,
-        Interruption::Migration => 70,
-        Interruption::Checkpoint => 50,
-        Interruption::Recovery => 20,
+        Interruption::Suspension => 95,
+        Interruption::Migration | Interruption::Checkpoint => 80,
+        Interruption::Recovery => 50,
     }
 }
 
@@ -55,7 +54,7 @@ fn check(subjects: &[Subject], tries_max: usize, minimum: impl Fn(Interruption) 
     lab.node(1).install(&generated(directory.path()).unwrap(), "/tmp/generated").unwrap();
     let (mut faults, mut counts) = (Vec::new(), BTreeMap::<(usize, Outcome), usize>::new());
     for (column, interruption) in Interruption::ALL.into_iter().enumerate() {
-        for subject in subjects.iter().filter(|subject| !subject.can_notice(interruption)) {
+        for subject in subjects {
             let (mut tries, mut outcome) = (0..tries_max, Outcome::Refused);
             // A loss ends a run.
             while outcome != Outcome::Done && !tries.is_empty() {
@@ -119,12 +118,6 @@ impl Subject {
         if matches!(self, Subject::Case(_)) { 1 } else { NATIVE_RUNS }
     }
 
-    /// Returns whether the program checks something that the manual lists as different after this interruption.
-    fn can_notice(self, interruption: Interruption) -> bool {
-        let Subject::Case(name) = self else { return false };
-        NOTICED.iter().any(|(start, by)| name.starts_with(start) && by.contains(&interruption))
-    }
-
     /// Returns how a round's output differs from the native ones.
     fn difference(self, native: &[String], output: &str) -> Option<String> {
         if let Subject::Case(_) = self {
@@ -160,10 +153,13 @@ impl<'a> Run<'a> {
     /// Returns once the native rounds are over.
     fn start(lab: &'a Lab, subject: Subject, interruption: Interruption, number: usize) -> Run<'a> {
         let shell = Shell::on_disk(lab, &format!("{}-{interruption:?}-{number}", subject.name()));
+        // Unlike a save, a move must meet the process before it exits.
+        let pause_s =
+            if matches!(interruption, Interruption::Migration | Interruption::Recovery) { 0.3 } else { 0.1 };
         let script = format!(
             "exec </dev/null >/dev/null 2>&1; n=0\n\
              until [ -e stop ]; do ({}) >>new.$n 2>&1; echo status $? >>new.$n; mv new.$n round.$n; n=$((n + 1)); done\n",
-            subject.round(if interruption == Interruption::Recovery { 0.3 } else { 0.1 })
+            subject.round(pause_s)
         );
         shell.write("rounds", &script);
         let began = Instant::now();
@@ -246,6 +242,23 @@ impl<'a> Run<'a> {
             .collect()
     }
 
+    /// Returns a round's output without what the manual lists as different after this interruption.
+    fn comparable(&self, output: &str) -> String {
+        let Subject::Case(name) = self.subject else { return output.to_owned() };
+        let is_for_run =
+            |(start, by, _): &&Noticed| name.starts_with(start) && by.contains(&self.interruption);
+        let cut = |line| {
+            let marks = NOTICED.iter().filter(is_for_run).map(|(.., mark)| mark);
+            marks.fold(line, |line: &str, mark| line.split(mark).next().unwrap_or(line)).to_owned() + "\n"
+        };
+        // The shell's lines race with those of a killed program's child.
+        let (status, printed): (Vec<&str>, _) = output
+            .lines()
+            .filter(|line| *line != "Killed")
+            .partition(|line| line.starts_with("status ") && !line.contains('='));
+        printed.into_iter().chain(status).map(cut).collect()
+    }
+
     /// Ends the script, and returns the first difference from the native rounds.
     fn finish(mut self) -> Option<String> {
         self.shell.stop();
@@ -253,7 +266,7 @@ impl<'a> Run<'a> {
             Some(running) => _ = succeeded(&running.finish(wait_timeout()).unwrap()),
             None => assert_eq!(self.shell.wait(&self.job), 0),
         }
-        let rounds = self.rounds();
+        let rounds: Vec<String> = self.rounds().iter().map(|output| self.comparable(output)).collect();
         let (native, others) = rounds.split_at(self.subject.native_rounds());
         if native[0].contains("wrong") {
             return Some(format!("the native round has failed: {}", native[0]));
@@ -266,12 +279,23 @@ impl<'a> Run<'a> {
     }
 }
 
-/// The starts of the names of cases, and the interruptions that they can notice.
-const NOTICED: &[(&str, &[Interruption])] = &[];
+/// The start of the names of cases, the interruptions that they can notice, and the text from which a line shows that.
+type Noticed = (&'static str, &'static [Interruption], &'static str);
+
+const NOTICED: &[Noticed] = &[
+    // A relative timeout starts again. It is never early.
+    (
+        "timeouts_through",
+        &[Interruption::Suspension, Interruption::Checkpoint, Interruption::Recovery],
+        ", late",
+    ),
+    // The resource usage of a child that has exited starts from zero, like CPU time.
+    ("peak_memory_of_children", &[Interruption::Checkpoint], ">= MEMORY_MIB"),
+];
 
 const PARTS: usize = 6;
 
-const TRIES_MAX: usize = 3;
+const TRIES_MAX: usize = 6;
 const SAMPLE_TRIES_MAX: usize = 20;
 
 const LOST: &str = "status 75\n";
