@@ -27,7 +27,7 @@ mod threads;
 
 pub use calls::restart::Starvation;
 pub use calls::{Attachable, CallCounts};
-pub use coverage::{Coverage, Divergence, Replay, Uncovered};
+pub use coverage::{Coverage, Divergence, Rehearsal, Replay, Uncovered};
 pub use effects::Effect;
 pub use memory::files;
 pub use memory::generations::share_file_generations;

@@ -87,7 +87,7 @@ fn start_filter(lab: &Lab, line: &str) -> RunningProgram {
 fn work_at_guest(lab: &Lab) {
     let pid = String::from_utf8(lab.node(1).read_file("/tmp/pid").unwrap()).unwrap();
     migrate(lab, pid.parse().unwrap(), "n2");
-    shell(lab, "touch /tmp/go");
+    shell(lab, ": >/tmp/go");
     wait_for("half of the output", || output_bytes(lab) >= BYTES_AT_GUEST);
 }
 

@@ -32,6 +32,8 @@ pub(super) fn add_tests(tests: Tests) -> Tests {
         ("a_blocked_call_in_a_point_is_interrupted_by_a_signal", later_points::with_a_blocked_call),
         ("a_recovery_takes_back_reads_and_repeats_appends", files::are_taken_back),
         ("a_recovery_undoes_nothing_that_others_can_have_seen", replay::is_exact_or_lost),
+        ("a_silent_guest_is_given_up_only_for_a_replay_that_succeeds", replay::with_a_silent_guest),
+        ("a_replay_whose_writer_is_held_ends_in_time", replay::with_a_held_writer),
         ("a_steady_writer_gets_new_points", replay::of_a_steady_writer),
         ("no_program_is_recovered_if_another_has_used_its_files", files::of_other_processes),
         ("a_busy_parent_with_the_same_input_ends_coverage", files::of_a_busy_parent),

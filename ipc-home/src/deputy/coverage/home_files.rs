@@ -25,8 +25,7 @@ impl Descriptor {
 
 impl Files for HomeFiles {
     fn inspect(&mut self, descriptor: Descriptor) -> Option<FileState> {
-        let wanted =
-            StatxFlags::TYPE | StatxFlags::SIZE | StatxFlags::MTIME | StatxFlags::CTIME | StatxFlags::MNT_ID;
+        let wanted = StatxFlags::BASIC_STATS | StatxFlags::MNT_ID;
         let stat = statx(CWD, descriptor.link(), AtFlags::STATX_DONT_SYNC, wanted).ok()?;
         let is_directory = match FileType::from_raw_mode(stat.stx_mode.into()) {
             FileType::RegularFile => false,
@@ -44,6 +43,7 @@ impl Files for HomeFiles {
             size: stat.stx_size,
             modified_at: (stat.stx_mtime.tv_sec, stat.stx_mtime.tv_nsec.into()),
             changed_at: (stat.stx_ctime.tv_sec, stat.stx_ctime.tv_nsec.into()),
+            attributes: [stat.stx_mode.into(), stat.stx_uid, stat.stx_gid, stat.stx_nlink],
             always_appends: flags & libc::O_APPEND != 0,
             // A replay does not emulate reads of an output, and opens it, which would break a lease.
             is_replayable: file_system.has(Capability::WatchedFiles)
@@ -71,6 +71,10 @@ impl Files for HomeFiles {
     fn now(&mut self) -> FileTime {
         let now = clock_gettime(ClockId::RealtimeCoarse);
         (now.tv_sec, now.tv_nsec)
+    }
+
+    fn mount_table(&mut self, pid: LocalPid) -> Option<Vec<u8>> {
+        procfs::mount_table(pid).ok()
     }
 }
 

@@ -6,6 +6,7 @@
 
 mod home_files;
 mod operation;
+mod rehearsal;
 mod replay;
 mod rewind;
 #[cfg(test)]
@@ -21,6 +22,7 @@ use rangemap::RangeSet;
 
 pub(super) use self::home_files::HomeFiles;
 use self::operation::{Operation, has_received_nothing};
+pub use self::rehearsal::Rehearsal;
 pub use self::replay::{Divergence, Replay};
 use self::undo_log::{Descriptor, Files, UndoLog};
 use super::calls::work::Work;
@@ -205,6 +207,7 @@ impl<F: Files> Coverage<F> {
             Operation::Install(fd) => log.add_opened(descriptor(fd), files).then_some(Outcome::Irrelevant),
             Operation::Remap(ref range) => {
                 let files = self.file_ranges.get(&pid)?;
+                log.has_remapped = true;
                 (!range.is_empty() && !files.overlaps(range)).then_some(Outcome::Irrelevant)
             }
             Operation::Query | Operation::Receive | Operation::ChangeDescriptor(_) | Operation::Effect => {

@@ -7,7 +7,7 @@ use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS, Register
 use migration::travel::image::{FamilyImage, ThreadImage};
 
 use super::operation::Operation;
-use super::undo_log::Descriptor;
+use super::undo_log::{Descriptor, UndoLog};
 use super::{Coverage, Replay, Uncovered};
 use crate::channels::protocol::ProcessFd;
 use crate::deputy::Deputy;
@@ -18,6 +18,18 @@ use crate::protocol::CallAttempt;
 use crate::syscall::futex::FutexOperation;
 
 impl Deputy {
+    /// Ends the coverage of a family that needs a replay, if other processes can use its memory. In its past it would see
+    /// what they have written since, and they would see memory that is older than its output. This can visit all processes.
+    pub fn check_memory_for_replay(&mut self) {
+        let pids: Vec<_> = self.pids().collect();
+        if self.coverage.has_appends()
+            && !(self.processes.remote_access_counts().is_empty()
+                && self.shared_memory().objects_outliving_family(&pids).is_empty())
+        {
+            self.coverage.end_for(Uncovered::SharedMemory);
+        }
+    }
+
     /// Returns whether no thread has work or a signal in flight that would keep an image from becoming a point.
     #[must_use]
     pub fn is_ready_for_point(&self) -> bool {
@@ -96,18 +108,8 @@ impl Coverage {
         self.check_files();
         self.check()?;
         let log = std::mem::take(&mut self.log);
-        let replay = Replay::of_appends(&log).map_err(|_| Uncovered::UnreadableOutput)?;
-        for file in log.descriptions.iter().filter(|file| file.offset != file.recovered_offset()) {
-            let offset = file.recovered_offset();
-            // A relative seek shows whether another process has moved the offset since the check.
-            let target = match file.before.is_directory {
-                true => [offset, libc::SEEK_SET as u64],
-                false => [offset.wrapping_sub(file.offset), libc::SEEK_CUR as u64],
-            };
-            if call_on(threads, file.descriptor, libc::SYS_lseek, target) != Some(offset) {
-                return Err(Uncovered::UndoFailed);
-            }
-        }
+        let replay = Replay::of_appends(&log, None).map_err(|_| Uncovered::UnreadableOutput)?;
+        rewind_offsets(&log, threads)?;
         for descriptor in log.opened {
             // The family may have closed it itself. A thread that has died fails its restoration.
             call_on(threads, descriptor, libc::SYS_close, [0, 0]);
@@ -118,13 +120,28 @@ impl Coverage {
     /// Returns the descriptors whose offset a recovery would change.
     #[must_use]
     pub fn descriptors_to_undo(&self) -> Vec<ProcessFd> {
-        let changed = self.log.descriptions.iter().filter(|file| file.offset != file.recovered_offset());
+        let changed = self.log.descriptions.iter().filter(|file| file.has_moved());
         changed.map(|file| ProcessFd { pid: file.descriptor.pid.get(), fd: file.descriptor.fd }).collect()
     }
 }
 
+pub(super) fn rewind_offsets(log: &UndoLog, threads: &mut Threads) -> Result<(), Uncovered> {
+    for file in log.descriptions.iter().filter(|file| file.has_moved()) {
+        let offset = file.recovered_offset();
+        // A relative seek shows whether another process has moved the offset since the check.
+        let target = match file.before.is_directory {
+            true => [offset, libc::SEEK_SET as u64],
+            false => [offset.wrapping_sub(file.offset), libc::SEEK_CUR as u64],
+        };
+        if call_on(threads, file.descriptor, libc::SYS_lseek, target) != Some(offset) {
+            return Err(Uncovered::UndoFailed);
+        }
+    }
+    Ok(())
+}
+
 /// Makes the parked leader of a descriptor's process execute a call on it. Returns the result unless the call fails.
-fn call_on(
+pub(super) fn call_on(
     threads: &mut Threads,
     Descriptor { pid, fd }: Descriptor,
     nr: i64,

@@ -49,6 +49,9 @@ impl Files for FakeFiles {
     fn now(&mut self) -> FileTime {
         (0, 0)
     }
+    fn mount_table(&mut self, _: LocalPid) -> Option<Vec<u8>> {
+        Some(Vec::new())
+    }
 }
 
 /// A covered process with a file at 0x2000 and anonymous memory at 0x4000.
@@ -75,6 +78,7 @@ impl Process {
             always_appends: false,
             modified_at: (0, 0),
             changed_at: (0, 0),
+            attributes: [0; 4],
             is_replayable: true,
         };
         let states = [output, FileState { size: 1000, is_replayable: false, ..output }];

@@ -26,6 +26,8 @@ pub struct FileState {
     pub(super) size: u64,
     pub(super) modified_at: FileTime,
     pub(super) changed_at: FileTime,
+    /// The mode, owner, group and number of links.
+    pub(super) attributes: [u32; 4],
     /// Whether the descriptor has `O_APPEND`.
     pub(super) always_appends: bool,
     /// Whether a replay can stand in for writes through this descriptor.
@@ -43,6 +45,14 @@ pub trait Files {
     fn may_have_posix_lock(&mut self, pid: LocalPid) -> bool;
     /// Returns a time that is not later than the stamp of any future change to a local file.
     fn now(&mut self) -> FileTime;
+    fn mount_table(&mut self, pid: LocalPid) -> Option<Vec<u8>>;
+}
+
+/// The moment when a family's first append began. Any later change may be another process's reaction to it.
+#[derive(Clone, Debug)]
+pub(super) struct FirstAppend {
+    pub(super) at: FileTime,
+    pub(super) mount_table: Vec<u8>,
 }
 
 /// The changes to files since a point.
@@ -57,8 +67,9 @@ pub(super) struct UndoLog {
     pub(super) opened: BTreeSet<Descriptor>,
     /// The processes that are known to have no POSIX lock. Taking one is an effect.
     unlocked: BTreeSet<LocalPid>,
-    /// When the first append began. Any later change to a file may be another process's reaction to it.
-    pub(super) first_append_at: Option<FileTime>,
+    pub(super) first_append: Option<FirstAppend>,
+    /// Whether the deputies' file mappings may differ from the point's.
+    pub(super) has_remapped: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,7 +121,10 @@ impl UndoLog {
         if !before.is_replayable || !before.always_appends && *offset != size {
             return None;
         }
-        self.first_append_at.get_or_insert_with(|| files.now());
+        if self.first_append.is_none() {
+            let mount_table = files.mount_table(descriptor.pid)?;
+            self.first_append = Some(FirstAppend { at: files.now(), mount_table });
+        }
         *appended_size = Some(size);
         Some(index)
     }
@@ -124,6 +138,12 @@ impl UndoLog {
         self.unlocked.insert(descriptor.pid);
         self.opened.insert(descriptor);
         self.opened.len() <= OPENED_MAX
+    }
+
+    /// Iterates over the descriptors whose offset a recovery changes.
+    pub(super) fn moved_descriptors(&self) -> impl Iterator<Item = Descriptor> {
+        let moved = self.indices.iter().filter(|(_, index)| self.descriptions[**index].has_moved());
+        moved.map(|(descriptor, _)| *descriptor)
     }
 
     pub(super) fn has_appends(&self) -> bool {
@@ -140,6 +160,10 @@ impl Description {
     /// Returns the offset that a recovery sets. An output stays at its end, where other writers expect it.
     pub(super) fn recovered_offset(&self) -> u64 {
         self.grown_size().unwrap_or(self.before.offset)
+    }
+
+    pub(super) fn has_moved(&self) -> bool {
+        self.offset != self.recovered_offset()
     }
 
     pub(super) fn on_appended(&mut self, bytes: u64) {

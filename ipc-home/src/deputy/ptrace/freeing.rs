@@ -9,7 +9,7 @@ use migration::leave::unused::DeferredUnmaps;
 use migration::process::tracee::{Stopped, TraceError};
 
 use super::halt::with_registers_saved;
-use super::{Shadow, ShadowState, Tracer};
+use super::{DeputyMemory, Shadow, ShadowState, Tracer};
 use crate::deputy::threads::{Thread, Threads};
 use crate::deputy::{Deputy, Processes, TraceResult};
 use crate::syscall::at_home::{PtraceStopEffect, stop_effect};
@@ -126,9 +126,17 @@ impl Deputy {
         // Pages that are newer than the recovery point may be written to its addresses from now on.
         self.coverage.end("an unfinished migration home");
         if let Some(process) = self.processes.get_mut(pid) {
-            process.memory.freeing = MemoryFreeProgress::new(DeferredUnmaps::default());
-            process.memory.list_head_pages.clear();
+            process.memory.forget_private_pages();
         }
+    }
+}
+
+impl DeputyMemory {
+    /// Records that all memory except file mappings has been unmapped.
+    pub(crate) fn forget_private_pages(&mut self) {
+        self.freeing = MemoryFreeProgress::new(DeferredUnmaps::default());
+        self.list_head_pages.clear();
+        self.restart_buffer_pages.clear();
     }
 }
 

@@ -150,6 +150,13 @@ impl Shadow {
         }
     }
 
+    /// Parks a thread that has run the program's own code.
+    pub(crate) fn take_back(&mut self, task: Stopped) -> TraceResult {
+        task.set_signal_mask(self.signal_mask)?;
+        (self.has_restart_block, self.state) = (false, self.park(task));
+        Ok(())
+    }
+
     /// Returns the state of a thread that stays in its ptrace stop, ready for work.
     pub(super) fn park(&mut self, task: Stopped) -> ShadowState {
         self.parked_at = Instant::now();

@@ -43,7 +43,20 @@ impl HomeWarden {
         let AgentRequest { request, replies } = &agent_request;
         // Ignore the error if the agent has disconnected.
         let reply = |message| drop(replies.send(message));
+        let is_recovering =
+            self.family.replay.is_some() || self.handoff.placement().is_lost() && self.recovery.has_point();
         match request {
+            // These tasks can take minutes, for which an inspection does not wait.
+            ToWarden::Prepare | ToWarden::PrepareAlone if is_recovering => {
+                let reason = ReasonCode::Migrating.because("it is being recovered at home");
+                return reply(FromWarden::Refused(vec![reason]));
+            }
+            ToWarden::Prepare | ToWarden::PrepareAlone | ToWarden::Recall
+                if let Some(guest) = self.current_guest().filter(|_| self.family.rehearsal.is_some()) =>
+            {
+                let reason = ReasonCode::SilentGuest.because(guest.explain_silence(true));
+                return reply(FromWarden::Refused(vec![reason]));
+            }
             ToWarden::Prepare
             | ToWarden::PrepareAlone
             | ToWarden::Requirements { .. }

@@ -18,7 +18,7 @@ use super::recall::MEMORY_NEED;
 use super::{Guest, HomeWarden};
 use crate::backlog::BacklogReservation;
 use crate::bulk::MappingSetupRequest;
-use crate::control::RecallCause;
+use crate::control::{RecallCause, ToWarden};
 use crate::control_socket::{AgentConnection, AgentRequest};
 use crate::failpoints;
 use crate::memory::{PageFetchReply, PageFetchRequest};
@@ -69,6 +69,19 @@ impl Event {
             _ => false,
         }
     }
+
+    /// Returns whether the event can be handled while a rehearsal has the deputies' threads.
+    fn spares_deputies(&self) -> bool {
+        match self {
+            Event::WaitStatusReady | Event::FilePromisesChanged => true,
+            Event::TruncationTimer => false,
+            Event::AgentRequest(AgentRequest { request, .. }) => !matches!(
+                request,
+                ToWarden::Move { .. } | ToWarden::SharerLost { .. } | ToWarden::Adopt { .. }
+            ),
+            _ => self.is_routine(),
+        }
+    }
 }
 
 impl HomeWarden {
@@ -76,6 +89,9 @@ impl HomeWarden {
     pub(super) fn handle(&mut self, event: Event) {
         self.inbox.has_replied = matches!(event, Event::FetchFilePages(..));
         let is_routine = event.is_routine();
+        if self.family.rehearsal.is_some() && !event.spares_deputies() {
+            self.recovery.end_rehearsal(&mut self.family);
+        }
         match event {
             Event::WaitStatusReady => self.family.collect_wait_statuses(),
             Event::AgentConnection(change) => self.agents.on_connection(change),

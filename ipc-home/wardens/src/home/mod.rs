@@ -8,7 +8,8 @@
 //! # Calling order
 //!
 //! 1. `serve` runs one task at a time, in the order of [`schedule::choose_action`]: it sends new programs, recovers or
-//!    ends a lost family, finishes the last exit, recalls the family, serves an agent's request, or takes a recovery point.
+//!    ends a lost family, finishes the last exit, recalls the family, serves an agent's request, rehearses a replay, or takes a
+//!    recovery point.
 //! 2. A task waits in `run_until`, the only event loop. Any state may have changed when that returns, so no borrow of a
 //!    part lasts across it. A task that waits for a guest also sends new programs meanwhile.
 //! 3. `handle` passes each event to its part without waiting. It then calls `apply_deputy_effects`, which must follow
@@ -203,6 +204,12 @@ impl HomeWarden {
                     return Err(error);
                 }
                 NextAction::ServeRequest => self.serve_next_request().await,
+                NextAction::Rehearse => {
+                    let Err(reason) = self.recover().await else { continue };
+                    tracing::debug!(reason, "the family keeps waiting for its guest");
+                    self.recovery.end_rehearsal(&mut self.family);
+                    self.apply_deputy_effects();
+                }
                 NextAction::TakePoint => self.take_point().await,
                 NextAction::Exit if self.linger().await => {}
                 NextAction::Exit => {
@@ -251,6 +258,8 @@ impl HomeWarden {
             needs_recall: self.auto_recall.is_pending() && !self.last_exit.has_begun(),
             has_agent_requests: !self.agents.queued_requests.is_empty(),
             is_point_due: self.recovery.is_point_due(),
+            is_rehearsal_due: self.handoff.placement().is_settled()
+                && self.current_guest().is_some_and(|guest| self.recovery.is_rehearsal_due(guest)),
             is_away: self.current_guest().is_some(),
             is_vacant: self.adoptions.is_vacant(),
             has_family_exited: self.family.has_exited(),

@@ -15,6 +15,8 @@ pub(crate) struct WardenState {
     pub(crate) has_agent_requests: bool,
     /// A new recovery point is due.
     pub(crate) is_point_due: bool,
+    /// The guest is silent, and the family's replay should be tried.
+    pub(crate) is_rehearsal_due: bool,
     /// The family is at a guest.
     pub(crate) is_away: bool,
     /// Every process of the family has exited.
@@ -40,6 +42,8 @@ pub(crate) enum NextAction {
     ServeRequest,
     /// Take a new recovery point.
     TakePoint,
+    /// Try the replay of a family whose guest is silent.
+    Rehearse,
     /// Exit the warden, since nothing is left to do.
     Exit,
 }
@@ -60,6 +64,7 @@ pub(crate) fn choose_action(state: WardenState) -> Option<NextAction> {
         // A thread of the family is blocked until the recall.
         () if must_recall => Some(NextAction::Recall),
         () if state.has_agent_requests => Some(NextAction::ServeRequest),
+        () if state.is_rehearsal_due => Some(NextAction::Rehearse),
         () if state.is_point_due => Some(NextAction::TakePoint),
         () if state.is_away => state.has_family_exited.then_some(NextAction::Exit),
         () => state.agents_disconnected.then_some(NextAction::Exit),
@@ -79,6 +84,7 @@ mod tests {
             needs_recall: true,
             has_agent_requests: true,
             is_point_due: true,
+            is_rehearsal_due: true,
             is_away: true,
             has_family_exited: true,
             is_vacant: false,
@@ -100,6 +106,8 @@ mod tests {
         all.needs_recall = false;
         assert_eq!(choose_action(all), Some(NextAction::ServeRequest));
         all.has_agent_requests = false;
+        assert_eq!(choose_action(all), Some(NextAction::Rehearse));
+        all.is_rehearsal_due = false;
         assert_eq!(choose_action(all), Some(NextAction::TakePoint));
         all.is_point_due = false;
         assert_eq!(choose_action(all), Some(NextAction::Exit));

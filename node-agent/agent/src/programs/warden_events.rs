@@ -211,7 +211,15 @@ impl ProcessRegistry {
         let entry = (process.home == self.supervisor.node_id).then(|| {
             let node = peers.members.get(from).map_or("a node", |member| &member.name).to_owned();
             let family = self.families.by_first_process(&process).filter(|family| family.status.at == node);
+            let may_recover = family.is_some_and(|family| family.status.recovery.is_some());
             let outcome = match family.map(|family| family.pids().any(|pid| pid == process.pid)) {
+                // The warden reports the outcome, which the last status cannot predict.
+                Some(true) if may_recover => {
+                    "was running there, and is recovered if it is covered".to_owned()
+                }
+                Some(false) if may_recover => {
+                    "has exited, and any others in its family are recovered if they are covered".to_owned()
+                }
                 Some(true) => format!("was running there, so it exits with status {JOB_LOST_STATUS}"),
                 Some(false) => {
                     format!("has exited, and any others in its family get status {JOB_LOST_STATUS}")

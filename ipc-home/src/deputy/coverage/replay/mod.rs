@@ -10,10 +10,13 @@
 mod calls;
 mod inputs;
 mod outputs;
+mod reversible;
+mod signals;
+mod stall;
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use machine::pid::LocalPid;
 use machine::procfs;
@@ -26,7 +29,10 @@ use migration::process::tracee::{Running, Stopped, TraceError};
 use syscalls::abi::low_u32;
 
 use self::calls::{Call, Calls, Check, Verdict};
-use super::undo_log::UndoLog;
+pub(super) use self::reversible::Reversible;
+use self::signals::DeferredSignals;
+use self::stall::Stall;
+use super::undo_log::{Descriptor, UndoLog};
 use crate::deputy::TraceResult;
 
 /// The reason why a family cannot catch up with its appends.
@@ -35,7 +41,7 @@ use crate::deputy::TraceResult;
 pub enum Divergence {
     #[error("it writes other bytes than it has appended to a file since its recovery point")]
     OtherBytes,
-    #[error("it needs an input that has changed since it appended to a file ({0})")]
+    #[error("it needs an input that may have changed since it appended to a file ({0})")]
     ChangedInput(&'static str),
     #[error("it has an effect ({0}) before it has repeated its appends to a file")]
     Effect(&'static str),
@@ -52,11 +58,9 @@ pub struct Replay {
     phase: Phase,
     /// Why the latest thread was held.
     held_for: Divergence,
-    polled_at: Instant,
-    /// The number of bytes that were still to be repeated then.
-    remaining_bytes: u64,
-    /// The time since the last repeated byte, of which computing counts only in part.
-    stalled_for: Duration,
+    stall: Stall,
+    /// This is `None` in a rehearsal, whose signals never get here.
+    signals: Option<DeferredSignals>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,19 +100,19 @@ enum AfterCall {
 }
 
 impl Replay {
-    /// Returns the replay of the appends in a log, if it has any.
-    pub(super) fn of_appends(log: &UndoLog) -> io::Result<Option<Replay>> {
-        let Some(since) = log.first_append_at.filter(|_| log.has_appends()) else { return Ok(None) };
-        let calls = Calls::new(log, since)?;
+    /// Returns the replay of the appends in a log, if it has any. That of a rehearsal makes only `reversible` calls.
+    pub(super) fn of_appends(log: &UndoLog, reversible: Option<Reversible>) -> io::Result<Option<Replay>> {
+        let Some(since) = log.first_append.clone().filter(|_| log.has_appends()) else { return Ok(None) };
+        let signals = reversible.is_none().then(DeferredSignals::default);
+        let calls = Calls::new(log, since, reversible)?;
         Ok(Some(Replay {
-            remaining_bytes: calls.remaining_bytes(),
+            stall: Stall::new(calls.remaining_bytes()),
+            signals,
             calls,
             pids: BTreeSet::new(),
             threads: HashMap::new(),
             phase: Phase::Running,
             held_for: Divergence::Stalled,
-            polled_at: Instant::now(),
-            stalled_for: Duration::ZERO,
         }))
     }
 
@@ -149,8 +153,25 @@ impl Replay {
     /// Returns whether [`Replay::poll`] has an outcome.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        matches!(self.phase, Phase::Failed(_))
-            || self.threads.values().all(|thread| matches!(thread.state, State::Held(..)))
+        matches!(self.phase, Phase::Failed(_)) || self.is_stopped()
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.threads.values().all(Thread::is_held)
+    }
+
+    pub(super) fn contains(&self, tid: LocalPid) -> bool {
+        self.threads.contains_key(&tid)
+    }
+
+    /// Iterates over the descriptors that the family has opened, even if it has closed them again.
+    pub(super) fn opened(&self) -> impl Iterator<Item = Descriptor> {
+        self.calls.opened.iter().copied()
+    }
+
+    /// Ends the replay, and brings all threads to a [stop](Replay::is_stopped).
+    pub(super) fn fail(&mut self, divergence: Divergence) {
+        self.stop_threads(Phase::Failed(divergence));
     }
 
     /// Returns whether the family can be [released](Replay::release). Call it a few times a second. `age` is the time that the
@@ -159,7 +180,9 @@ impl Replay {
     /// # Errors
     /// Returns why the family will not catch up.
     pub fn poll(&mut self, age: Duration) -> Result<bool, Divergence> {
-        let stalled_for = self.update_stall();
+        let tids: Vec<_> = self.threads.keys().copied().collect();
+        let is_held = self.threads.values().any(Thread::is_held);
+        let stalled_for = self.stall.update(self.calls.remaining_bytes(), &tids, is_held);
         match self.phase {
             Phase::Failed(divergence) => Err(divergence),
             // A signal has killed it, as it would have without the loss.
@@ -183,7 +206,7 @@ impl Replay {
         let held: Vec<_> = held.filter(|(task, _)| task.set_options(BASE_PTRACE_OPTIONS).is_ok()).collect();
         for (task, signal) in held {
             // This fails only for a thread that has died.
-            let _ = task.detach(signal);
+            let _ = self.reveal_signal_mask(&task).and_then(|()| task.detach(signal));
         }
     }
 
@@ -215,17 +238,8 @@ impl Replay {
         }
     }
 
-    fn update_stall(&mut self) -> Duration {
-        let elapsed = std::mem::replace(&mut self.polled_at, Instant::now()).elapsed();
-        let remaining_bytes = self.calls.remaining_bytes();
-        let is_busy = |tid: &LocalPid| matches!(procfs::state_letter(&tid.to_string()), Ok('R' | 'D'));
-        if std::mem::replace(&mut self.remaining_bytes, remaining_bytes) != remaining_bytes {
-            self.stalled_for = Duration::ZERO;
-        } else {
-            self.stalled_for +=
-                if self.threads.keys().any(is_busy) { elapsed / SLOWDOWN_MAX } else { elapsed };
-        }
-        self.stalled_for
+    fn reveal_signal_mask(&mut self, task: &Stopped) -> TraceResult {
+        self.signals.iter_mut().try_for_each(|signals| signals.reveal(task))
     }
 
     fn on_stop(
@@ -251,6 +265,11 @@ impl Replay {
                     self.held_for = Divergence::ChangedInput(super::RECEIVED_SIGNAL);
                     return self.hold(task, number);
                 }
+                if is_caught && self.phase == Phase::Running {
+                    // The handler's frame holds the mask.
+                    self.reveal_signal_mask(&task)?;
+                    return Ok(State::Running(task.resume(ResumeMode::Syscall, number)?, AfterCall::Nothing));
+                }
                 self.proceed(task, number)
             }
             // A stopped family catches up too, or a suspension would wait for it. The kernel stops it again at its release.
@@ -262,6 +281,12 @@ impl Replay {
 
     fn on_entry(&mut self, task: Stopped, call: Call) -> TraceResult<State> {
         let verdict = (self.phase == Phase::Running).then(|| self.calls.on_entry(&call));
+        if matches!(
+            call.nr.into(),
+            libc::SYS_rt_sigprocmask | libc::SYS_rt_sigreturn | libc::SYS_rt_sigaction
+        ) {
+            self.reveal_signal_mask(&task)?;
+        }
         let skip = || {
             let registers = task.registers()?;
             task.set_registers(&Registers { orig_rax: NO_CALL, ..registers }).map(|()| registers.orig_rax)
@@ -319,10 +344,11 @@ impl Replay {
         self.proceed(task, 0)
     }
 
-    fn proceed(&self, task: Stopped, signal: i32) -> TraceResult<State> {
+    fn proceed(&mut self, task: Stopped, signal: i32) -> TraceResult<State> {
         if self.phase != Phase::Running {
             return self.hold(task, signal);
         }
+        self.signals.iter_mut().try_for_each(|signals| signals.defer(&task))?;
         Ok(State::Running(task.resume(ResumeMode::Syscall, signal)?, AfterCall::Nothing))
     }
 
@@ -331,6 +357,12 @@ impl Replay {
             Phase::Exiting(status) => exit(task, status),
             _ => Ok(State::Held(task, signal)),
         }
+    }
+}
+
+impl Thread {
+    fn is_held(&self) -> bool {
+        matches!(self.state, State::Held(..))
     }
 }
 
@@ -351,6 +383,3 @@ fn exit(task: Stopped, status: i32) -> TraceResult<State> {
 
 /// How much longer than twice the age of its point a family may wait without repeating a byte.
 const STALL_MARGIN: Duration = Duration::from_secs(5);
-
-/// How many times longer it may compute, because home can be short of cores after a loss.
-const SLOWDOWN_MAX: u32 = 50;

@@ -65,14 +65,14 @@ impl Outputs {
         self.0.iter().map(|output| output.end - output.size).sum()
     }
 
-    /// Decides about a `write` or `writev`. Returns `None` unless it can repeat an append.
-    pub(super) fn write(&mut self, descriptor: Descriptor, call: &Call) -> Option<Verdict> {
+    /// Decides about a `write` or `writev`. Returns `None` unless it can repeat an append, and adds no bytes or `may_add`.
+    pub(super) fn write(&mut self, descriptor: Descriptor, call: &Call, may_add: bool) -> Option<Verdict> {
         let all_remaining = self.remaining_bytes();
         let output = self.find(descriptor)?;
         let (buffers, remaining) = (buffers_of(call)?, output.end - output.size);
         let bytes = buffers.iter().try_fold(0_u64, |sum, (_, bytes)| sum.checked_add(*bytes))?;
         // New bytes are an effect, so they must come last. The rest of a `writev` would need other vectors.
-        let may_continue = remaining == all_remaining && i64::from(call.nr) == libc::SYS_write;
+        let may_continue = may_add && remaining == all_remaining && i64::from(call.nr) == libc::SYS_write;
         if bytes > remaining && !may_continue || !output.before.always_appends && output.offset != output.size
         {
             return None;
@@ -110,7 +110,7 @@ impl Outputs {
     }
 
     /// Changes the attributes that a thread has received to those of the replay's past. Returns false unless they belong to
-    /// an output that nobody else has extended.
+    /// an output that nobody else has changed.
     pub(super) fn rewind_stat(&self, tid: LocalPid, layout: StatLayout) -> bool {
         let mut stat = [0; size_of::<libc::stat>()];
         if procvm::read(tid, layout.address, &mut stat).is_err() {
@@ -126,7 +126,11 @@ impl Outputs {
         };
         let received = (device, word(&stat, layout.inode), word(&stat, layout.size));
         let is_received = |output: &&Output| {
-            output.file.metadata().is_ok_and(|file| (file.dev(), file.ino(), output.end) == received)
+            output.file.metadata().is_ok_and(|file| {
+                (file.dev(), file.ino(), output.end) == received
+                    && [file.mode().into(), file.uid().into(), file.gid().into(), file.nlink()]
+                        == output.before.attributes.map(u64::from)
+            })
         };
         let Some(output) = self.0.iter().find(is_received) else { return false };
         let mut put = |at: usize, value: i64| stat[at..at + 8].copy_from_slice(&value.to_ne_bytes());

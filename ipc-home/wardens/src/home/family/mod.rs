@@ -22,7 +22,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 use file_cache::Mode;
-use ipc_home::deputy::{Deputy, FileLeases, Replay, SharedMemory};
+use ipc_home::deputy::{Deputy, FileLeases, Rehearsal, Replay, SharedMemory};
 use machine::pid::LocalPid;
 use machine::sys::pidfd;
 use migration::arrive::stub::BuildError;
@@ -57,6 +57,8 @@ pub(super) struct Family {
     pub(super) deputy: Option<Deputy>,
     /// The restored processes of a recovery, while they repeat their appends.
     pub(super) replay: Option<Replay>,
+    /// The replay that has borrowed the deputies' threads while the guest is silent.
+    pub(super) rehearsal: Option<Rehearsal>,
     pub(super) reserved_region: Option<ReservedRegion>,
     /// The processes that share memory with the family's first process, and therefore leave home with it.
     pub(super) memory_sharers: MemorySharers,
@@ -99,6 +101,7 @@ impl Family {
             program_uid: None,
             deputy: None,
             replay: None,
+            rehearsal: None,
             reserved_region: None,
             memory_sharers: MemorySharers::default(),
             alone_mark: None,
@@ -233,7 +236,11 @@ impl Family {
             if self.strays.remove(&tid) {
                 adoptee::release_stray(tid, event);
             } else if let Some(deputy) = &mut self.deputy {
-                deputy.on_wait_event(tid, event);
+                let rehearsal = self.rehearsal.as_mut();
+                if rehearsal.is_none_or(|rehearsal| rehearsal.on_wait_event(tid, event, &mut deputy.threads))
+                {
+                    deputy.on_wait_event(tid, event);
+                }
             } else if let Some(replay) = &mut self.replay {
                 replay.on_wait_event(tid, event);
             }

@@ -5,6 +5,7 @@
 mod holders;
 mod kept_pages;
 mod later_points;
+mod rehearsal;
 mod restore;
 
 use std::time::{Duration, Instant};
@@ -16,6 +17,7 @@ use migration::travel::image::FamilyImage;
 
 use self::kept_pages::KeptPages;
 use self::later_points::LaterPoints;
+pub(super) use self::rehearsal::finish_rehearsal;
 pub(super) use self::restore::finish_replay;
 use super::{EventSender, Family, Guest, Migration, MoveError};
 use crate::control::RecoveryStatus;
@@ -47,6 +49,8 @@ struct Point {
     clocks: Option<Clocks>,
     /// Whether the family has appended to files since.
     needs_replay: bool,
+    /// The earliest time for the next rehearsal.
+    next_rehearsal_at: Instant,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -67,6 +71,10 @@ pub(super) enum RecoveryError {
     ClocksBehind,
     #[error("it is being recovered at home, where it repeats its appends to files")]
     Replaying,
+    #[error("its deputies could not be taken back to their present state")]
+    Irreversible,
+    #[error("its guest answers again, or its deputies are needed")]
+    Superseded,
 }
 
 impl Point {
@@ -77,7 +85,12 @@ impl Point {
             taken_unix_ms: machine::clock::unix_ms(),
             clocks,
             needs_replay: false,
+            next_rehearsal_at: Instant::now(),
         }
+    }
+
+    fn patience(&self, silence: Duration) -> Duration {
+        self.taken_at.elapsed().saturating_sub(silence).max(PATIENCE_MIN)
     }
 }
 
@@ -93,9 +106,8 @@ impl Recovery {
     /// Returns how long a covered family waits in all for a guest that has been silent for `silence`: as long as the work
     /// that a recovery would repeat. A short outage therefore never discards hours of work.
     pub(super) fn patience(&self, silence: Duration) -> Option<Duration> {
-        // A replay can fail, so it is no reason to give up a guest that may still answer.
-        let point = self.point.as_ref().filter(|point| !point.needs_replay)?;
-        Some(point.taken_at.elapsed().saturating_sub(silence).max(PATIENCE_MIN))
+        // A replay can fail, so only a rehearsal that has caught up is a reason to give up a guest that may still answer.
+        Some(self.point.as_ref().filter(|point| !point.needs_replay)?.patience(silence))
     }
 
     /// Returns what users see of the family's coverage, or `None` if recovery is off.
@@ -135,10 +147,13 @@ impl Recovery {
         let is_check_due = self.checked_at.is_none_or(|at| at.elapsed() >= FILE_CHECK_INTERVAL);
         let stored = self.pages.poll().map_err(RecoveryError::from);
         if let Some(point) = &mut self.point {
-            point.needs_replay = deputy.coverage.has_appends();
+            // Only an effect or a recall lets further processes use the memory, so one check is enough until the recovery.
+            if !point.needs_replay && deputy.coverage.has_appends() {
+                point.needs_replay = true;
+                deputy.check_memory_for_replay();
+            }
             if is_check_due {
                 deputy.coverage.check_files();
-                restore::check_home_shared(deputy);
                 if holders::has_active_parent(deputy) {
                     deputy.coverage.end_for(Uncovered::SharedFile);
                 }

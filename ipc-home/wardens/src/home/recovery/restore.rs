@@ -16,7 +16,7 @@ use migration::travel::image::{FamilyImage, ThreadImage};
 use super::holders::has_active_holder;
 use super::{Recovery, RecoveryError, may_run_at_home};
 use crate::bulk::PageSink;
-use crate::home::family::last_exit::{check_intact, surviving_shared_memory};
+use crate::home::family::last_exit::check_intact;
 use crate::home::moves::CLOCK_CATCH_UP_MAX;
 use crate::home::recall::claim_home_memory;
 use crate::home::{Family, Guest, HandoffState, Loss, MoveError, MoveResult, PendingExecs, StagingMappings};
@@ -78,24 +78,10 @@ impl Recovery {
         let point = self.point.take().ok_or(Uncovered::NoPoint)?;
         let deputy = family.deputy.as_mut().ok_or(MoveError::NoDeputies)?;
         stop_deputies(deputy, &point.image)?;
-        check_home_shared(deputy);
+        deputy.check_memory_for_replay();
         deputy.coverage.rewind_to_point(&mut deputy.threads, &point.image)?;
-        // A process may have been killed at home since the point.
-        let pids = point.image.processes.iter().map(|process| process.pid);
-        let pids: Vec<_> = pids.filter(|pid| deputy.is_alive(pid.to_local_at_home())).collect();
         let memory = Arc::clone(self.pages.written()?);
-        for home_pid in pids {
-            let pid = home_pid.to_local_at_home();
-            let sink = staging.prepare_page_target(pid, memory.plan(home_pid)?, family)?;
-            memory.read(home_pid, |runs, data| match sink.accepts(runs) {
-                true => write_pages_within_files(pid, &sink.memory, runs, data),
-                false => Err(io::ErrorKind::PermissionDenied.into()),
-            })?;
-            let threads = point.image.processes.iter().filter(|process| process.pid == home_pid);
-            threads
-                .flat_map(|process| &process.threads)
-                .for_each(|thread| reset_time_left(pid, thread, &sink));
-        }
+        restore_private_memory(&memory, &point.image, family, staging)?;
         restore_shared_memory(&memory, family)?;
         // This comes last, so that a recovery which fails leaves the files as they were.
         let deputy = family.deputy.as_mut().ok_or(MoveError::NoDeputies)?;
@@ -135,15 +121,31 @@ pub(in crate::home) fn finish_replay(
     Ok(has_caught_up)
 }
 
-/// Ends the coverage of a family that would see the present state of home-shared memory in a replay of its past.
-pub(super) fn check_home_shared(deputy: &mut Deputy) {
-    if deputy.coverage.has_appends() && !deputy.processes.remote_access_counts().is_empty() {
-        deputy.coverage.end_for(Uncovered::SharedMemory);
+/// Gives the stopped deputies the point's mappings and private pages.
+pub(super) fn restore_private_memory(
+    memory: &StoredMemory,
+    image: &FamilyImage,
+    family: &mut Family,
+    staging: &mut StagingMappings,
+) -> Result<(), RecoveryError> {
+    for process in &image.processes {
+        let pid = process.pid.to_local_at_home();
+        // A process may have been killed at home since the point.
+        if !family.deputy.as_ref().is_some_and(|deputy| deputy.is_alive(pid)) {
+            continue;
+        }
+        let sink = staging.prepare_page_target(pid, memory.plan(process.pid)?, family)?;
+        memory.read(process.pid, |runs, data| match sink.accepts(runs) {
+            true => write_pages_within_files(pid, &sink.memory, runs, data),
+            false => Err(io::ErrorKind::PermissionDenied.into()),
+        })?;
+        process.threads.iter().for_each(|thread| reset_time_left(pid, thread, &sink));
     }
+    Ok(())
 }
 
 /// Returns whether the family's changes to files could be undone now. Otherwise it is no longer covered.
-fn can_undo(deputy: &mut Deputy) -> bool {
+pub(super) fn can_undo(deputy: &mut Deputy) -> bool {
     if has_active_holder(deputy) {
         deputy.coverage.end_for(Uncovered::SharedFile);
     }
@@ -155,12 +157,6 @@ fn can_undo(deputy: &mut Deputy) -> bool {
 /// one, because its `open` waits for the family's return.
 fn restore_shared_memory(memory: &StoredMemory, family: &mut Family) -> Result<(), RecoveryError> {
     check_intact(family)?;
-    // During a replay, the memory is older than the output that such a process may have read.
-    if family.deputy.as_ref().is_some_and(|deputy| deputy.coverage.has_appends())
-        && !surviving_shared_memory(family).is_empty()
-    {
-        return Err(Uncovered::SharedMemory.into());
-    }
     for (wire_id, object) in memory.shared_objects() {
         // Home has released an object that was no longer mapped or open at the point.
         if !family.shared_memory().contains(object) {
@@ -202,7 +198,7 @@ fn reset_time_left(pid: LocalPid, ThreadImage { registers, .. }: &ThreadImage, s
 }
 
 /// Ends the calls in progress, and checks that the deputies can take over the image's threads and signals.
-fn stop_deputies(deputy: &mut Deputy, image: &FamilyImage) -> MoveResult {
+pub(super) fn stop_deputies(deputy: &mut Deputy, image: &FamilyImage) -> MoveResult {
     deputy.recall()?;
     let (unmatched, unstopped) = (deputy.unmatched_threads(image), deputy.threads.unstopped());
     if !unmatched.is_empty() {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use handoff::decide::HomeEvent;
 use handoff::point_schedule::POINT_TIME_MAX;
 use handoff::{HandoffRequest, Incarnation};
-use ipc_home::deputy::{Deputy, Replay};
+use ipc_home::deputy::{Deputy, Rehearsal, Replay};
 use machine::pid::LocalPid;
 use machine::priority::PriorityBoost;
 use migration::cpu;
@@ -16,8 +16,8 @@ use tokio::time::timeout_at;
 
 use crate::bulk::PointSink;
 use crate::control::RecallCause;
-use crate::home::recovery::{RecoveryError, finish_replay};
-use crate::home::{AutoRecall, HomeWarden, Migration, MoveError, MoveResult};
+use crate::home::recovery::{RecoveryError, finish_rehearsal, finish_replay};
+use crate::home::{AutoRecall, Family, HomeWarden, Migration, MoveError, MoveResult};
 use crate::point_store::{PointWriter, StoreError};
 use crate::{cooldown, describe, failpoints};
 
@@ -25,6 +25,10 @@ impl HomeWarden {
     /// Frees the point once it is useless, and schedules the next. This must follow every event, so that no direct
     /// channel is missed.
     pub(crate) fn update_recovery(&mut self) {
+        // The offsets are not those in the log meanwhile.
+        if self.family.rehearsal.is_some() {
+            return;
+        }
         let Some(deputy) = self.family.deputy.as_mut().filter(|_| self.recovery.is_enabled()) else { return };
         // Shared memory is copied home and closed before the deputy sees this exit.
         if self.last_exit.is_held() || self.last_exit.has_begun() {
@@ -125,22 +129,45 @@ impl HomeWarden {
         Ok(())
     }
 
-    /// Lets a lost family continue at home.
+    /// Lets a lost family continue at home. One whose guest is only silent is rehearsed, and gives that guest up only if it
+    /// catches up.
     ///
     /// # Errors
-    /// Returns why the family is not recovered, or `None` if recovery is off.
+    /// Returns why the family is not recovered, or `None` if recovery is off. A rehearsal must then be ended.
     pub(crate) async fn recover(&mut self) -> Result<(), Option<String>> {
         let guest = self.current_guest().filter(|_| self.recovery.is_enabled()).ok_or(None)?;
-        let (incarnation, node) = (guest.incarnation, guest.node.clone());
-        self.wait_until_restorable().await.map_err(describe)?;
-        // No event is handled before the restore, so the checks stay true.
-        let age = self.recovery.restore(&mut self.family, &mut self.staging, &mut self.handoff);
+        let (incarnation, node, lease) = (guest.incarnation, guest.node.clone(), guest.link.lease);
+        let is_lost = self.handoff.placement().is_lost();
+        let age = if is_lost {
+            self.wait_until_restorable().await.map_err(describe)?;
+            // No event is handled before the restore, so the checks stay true.
+            self.recovery.restore(&mut self.family, &mut self.staging, &mut self.handoff)
+        } else {
+            self.recovery.postpone_rehearsal();
+            self.recovery.check_coverage(&self.family, &self.loss, &self.execs).map_err(describe)?;
+            self.staging.free_all(&mut self.family, &self.transfers);
+            self.recovery.start_rehearsal(lease, &mut self.family, &mut self.staging)
+        };
         let age = age.map_err(describe)?;
-        while !finish_replay(age, &mut self.family, &self.loss, &mut self.handoff).map_err(describe)? {
+        loop {
+            let has_caught_up = match is_lost {
+                true => finish_replay(age, &mut self.family, &self.loss, &mut self.handoff),
+                false => finish_rehearsal(age, &mut self.family, &self.guests, &mut self.handoff),
+            };
+            if has_caught_up.map_err(describe)? {
+                break;
+            }
             let has_ended = |home: &mut HomeWarden| {
-                home.family.replay.as_ref().is_none_or(Replay::has_ended).then_some(())
+                let Family { replay, rehearsal, .. } = &home.family;
+                (replay.as_ref().is_none_or(Replay::has_ended)
+                    && rehearsal.as_ref().is_none_or(Rehearsal::has_ended))
+                .then_some(())
             };
             self.run_until(tokio::time::sleep(RESTORE_POLL_INTERVAL), has_ended).await;
+        }
+        if !is_lost {
+            self.adoptions.on_migration(true);
+            self.auto_recall = AutoRecall::default();
         }
         let age_s = age.as_secs();
         self.guests.dismiss(incarnation, self.handoff.placement().issued_epoch_max());
