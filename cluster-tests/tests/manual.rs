@@ -84,6 +84,7 @@ fn state_table() -> String {
             Fate::Carried => "carried",
             Fate::AtHome => "at home",
             Fate::Refused => "refused",
+            Fate::Reset => "reset",
             Fate::Lost => "**lost**",
         });
         let mut setters: Vec<String> = kind.setters().map(|name| format!("`{name}`")).collect();

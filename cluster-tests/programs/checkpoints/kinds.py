@@ -224,15 +224,34 @@ def mapping_names():
     assert "[anon:a name]" in Path("/proc/self/maps").read_text()
 
 
-def protection_keys():
-    page, (freed, key) = _lone_page(), [_if_supported(LIBC.pkey_alloc(0, 0)) for _ in range(2)]
-    _must(LIBC.pkey_free(freed))
-    _must(call(329, page, 4096, READ_WRITE, key))
-    yield from _holds_data(page)
-    # The page holds no path, but only the key keeps the kernel from reading it.
+def _keyed_page(protection):
+    page, key = _lone_page(), _if_supported(LIBC.pkey_alloc(0, 0))
+    ctypes.memmove(page, b"data", 4)
+    _must(call(329, page, 4096, protection, key))
+    yield
+    assert ctypes.string_at(page, 4) == b"data"
+    # FUTEX_WAIT_PRIVATE reads the word, and does not bring the process home.
+    assert _fails_with(errno.EAGAIN, call(202, page, 128))
     _must(LIBC.pkey_set(key, 1))
-    assert _fails_with(errno.EFAULT, call(21, page, 0)) and LIBC.pkey_alloc(0, 0) == freed
-    _must(LIBC.pkey_free(key))
+    assert _fails_with(errno.EFAULT, call(202, page, 128))
+
+
+def keyed_code():
+    return _keyed_page(PROT_READ | PROT_EXEC)
+
+
+def keyed_data__readable():
+    return _keyed_page(READ_WRITE)
+
+
+def keyed_data__execute_only():
+    return _keyed_page(PROT_EXEC)
+
+
+def tagged_addresses():
+    # ARCH_ENABLE_TAGGED_ADDR
+    _if_supported(call(ARCH_PRCTL, 0x4002, 6))
+    return _holds_data(_lone_page() | 1 << 57)
 
 
 def sealed_memory():
@@ -295,6 +314,18 @@ def memory_merge():
     return _option((67, 1), (68,), 1)
 
 
+def protection_keys():
+    freed, key = [_if_supported(LIBC.pkey_alloc(0, 0)) for _ in range(2)]
+    _must(LIBC.pkey_free(freed))
+    yield
+    _must(LIBC.pkey_free(key))
+    assert LIBC.pkey_alloc(0, 0) == freed
+
+
+def futex_hash():
+    return _option((78, 1, 4096), (78, 2), 4096)
+
+
 def membarriers():
     _must(call(324, 16))
     yield
@@ -354,7 +385,7 @@ def segment_table():
     assert has_first_segment()
 
 
-def instruction_traps():
+def instruction_traps__rdtsc():
     mode = (ctypes.c_int * 1)()
     _must(call(PRCTL, 26, 2))
     yield
@@ -363,12 +394,29 @@ def instruction_traps():
     assert mode[0] == 2
 
 
-def io_ports():
+def instruction_traps__cpuid():
+    def probe():
+        _if_supported(call(ARCH_PRCTL, 0x1012, 0))
+        yield
+        assert call(ARCH_PRCTL, 0x1011) == 0
+
+    return _in_thread(probe())
+
+
+def _reads_port(*request):
     # in al, 0x80; mov al, 1; ret
     read_port = _function("e480b001c3")
-    _if_supported(call(173, 0x80, 1, 1))
+    _if_supported(call(*request))
     yield
     assert _succeeds_in_child(read_port)
+
+
+def io_ports__one():
+    return _reads_port(173, 0x80, 1, 1)
+
+
+def io_ports__all():
+    return _reads_port(172, 3)
 
 
 def executable():
@@ -494,6 +542,14 @@ def timers__posix():
     return _posix_timer(time.CLOCK_MONOTONIC)
 
 
+def timer_ids():
+    timer = ctypes.c_int(77)
+    _if_supported(call(PRCTL, 77, 1))
+    yield
+    _must(call(222, time.CLOCK_MONOTONIC, 0, ctypes.byref(timer)))
+    assert timer.value == 77
+
+
 def cpu_timers__profiling():
     return _interval_timer(signal.ITIMER_PROF)
 
@@ -552,9 +608,14 @@ def proc_settings():
     assert {path: Path(path).read_text().strip() for path in values} == values
 
 
-def other_settings():
-    # PR_TIMER_CREATE_RESTORE_IDS
-    return _option((77, 1), (77, 2), 1)
+def core_scheduling():
+    _if_supported(call(PRCTL, 62, 1))
+    yield
+    assert written(lambda buffer: call(PRCTL, 62, 0, 0, 0, buffer))
+
+
+def slice_extension():
+    return _option((79, 2, 1), (79, 1), 1)
 
 
 def working_directory():
@@ -683,15 +744,27 @@ def seccomp():
     assert _status("Seccomp") == "2"
 
 
-def syscall_dispatch():
-    # mov eax, SYS_getpid; syscall; ret. Only this page lies below the range whose calls are exempt.
+def _dispatch(exempt, *signals):
+    # mov eax, SYS_getpid; syscall; ret. This page lies below the range whose calls are exempt.
     caught, make_call = [], _function("b8270000000f05c3", 0x100000)
-    signal.signal(signal.SIGSYS, lambda *_: caught.append(1))
-    _if_supported(call(PRCTL, 59, 1, 0x200000, 1 << 62))
+    for number in signals:
+        signal.signal(number, lambda *_: caught.append(1))
+    _if_supported(call(PRCTL, 59, 1, *exempt))
     yield
     make_call()
     signal.pthread_sigmask(signal.SIG_BLOCK, [])
     assert caught == [1]
+
+
+def syscall_dispatch__of_a_page():
+    return _dispatch((0x200000, 1 << 62), signal.SIGSYS)
+
+
+def syscall_dispatch__outside_the_c_library():
+    """Before Linux 6.4 only an injected call reveals this, because the handlers are those of a crash reporter."""
+    code = next(line for line in Path("/proc/self/maps").read_text().splitlines() if "r-x" in line and "libc.so" in line)
+    start, end = (int(address, 16) for address in code.split()[0].split("-"))
+    return _dispatch((start, end - start), signal.SIGSYS, signal.SIGABRT)
 
 
 def landlock():

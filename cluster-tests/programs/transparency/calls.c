@@ -12,6 +12,7 @@
 #include <poll.h>
 #include <semaphore.h>
 #include <sys/ioctl.h>
+#include <sys/prctl.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/uio.h>
@@ -432,6 +433,58 @@ CASE(buffer_that_is_protected_during_a_call)
         usleep(1000);
     NEED(mprotect(page, PAGE, PROT_READ) == 0 && write(ends[1], "x", 1) == 1 && pthread_join(reader, NULL) == 0);
     SHOW(page[0]);
+}
+
+/* ARCH_SET_CPUID and ARCH_GET_CPUID. */
+CASE(trap_for_cpuid_away)
+{
+    station();
+    SHOW(outcome(syscall(SYS_arch_prctl, 0x1012, 0)));
+    SHOW(syscall(SYS_arch_prctl, 0x1011, 0));
+    syscall(SYS_arch_prctl, 0x1012, 1);
+}
+
+static void *trap_rdtsc(void *barrier)
+{
+    int mode;
+
+    NEED(prctl(PR_SET_TSC, PR_TSC_SIGSEGV) == 0);
+    pthread_barrier_wait(barrier);
+    pthread_barrier_wait(barrier);
+    NEED(prctl(PR_GET_TSC, &mode) == 0 && prctl(PR_SET_TSC, PR_TSC_ENABLE) == 0);
+    SHOW(mode);
+    return NULL;
+}
+
+CASE(trap_for_rdtsc_in_a_thread)
+{
+    pthread_barrier_t barrier;
+    pthread_t thread;
+
+    pthread_barrier_init(&barrier, NULL, 2);
+    NEED(pthread_create(&thread, NULL, trap_rdtsc, &barrier) == 0);
+    pthread_barrier_wait(&barrier);
+    station();
+    pthread_barrier_wait(&barrier);
+    pthread_join(thread, NULL);
+}
+
+static volatile char selector;
+
+static void allow_calls(int number)
+{
+    (void)number;
+    selector = SYSCALL_DISPATCH_FILTER_ALLOW;
+}
+
+/* An intercepted call returns its number. */
+CASE(dispatch_of_system_calls)
+{
+    signal(SIGSYS, allow_calls);
+    NEED(prctl(PR_SET_SYSCALL_USER_DISPATCH, PR_SYS_DISPATCH_ON, 0, 0, &selector) == 0);
+    station();
+    selector = SYSCALL_DISPATCH_FILTER_BLOCK;
+    SHOW(syscall(SYS_sched_yield));
 }
 
 /* OpenBLAS asks for the local node for each of its buffers. */

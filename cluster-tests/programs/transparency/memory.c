@@ -202,6 +202,43 @@ CASE(droppable_memory)
     }
 }
 
+static void show_whether_new_memory_is_locked(void)
+{
+    /* MADV_COLD fails only for locked memory. */
+    SHOW(outcome(madvise(memory(PAGE, MAP_PRIVATE), PAGE, 20)));
+}
+
+CASE(future_locks_away)
+{
+    station();
+    NEED(mlockall(MCL_FUTURE) == 0);
+    show_whether_new_memory_is_locked();
+}
+
+CASE(future_locks_at_home)
+{
+    NEED(mlockall(MCL_FUTURE) == 0);
+    station();
+    show_whether_new_memory_is_locked();
+}
+
+/* V8 protects the code of WebAssembly like this. A CPU without keys gets the default one. */
+CASE(code_with_a_protection_key)
+{
+    char *code = mmap(NULL, 3 * PAGE, PROT_READ | PROT_EXEC, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    int unused = pkey_alloc(0, 0), key = pkey_alloc(0, PKEY_DISABLE_ACCESS);
+
+    NEED(key < 0 || pkey_mprotect(code + PAGE, PAGE, PROT_READ | PROT_EXEC, key) == 0);
+    EVERYWHERE {
+        /* FUTEX_WAIT_PRIVATE reads the word. */
+        for (int page = 0; page < 3; page++)
+            SHOW(outcome(syscall(SYS_futex, code + page * PAGE, 128, 1, NULL)));
+    }
+    SHOW(unused < 0 ? 0 : outcome(pkey_free(unused)));
+    SHOW(outcome(pkey_alloc(0, 0)));
+    SHOW(outcome(pkey_alloc(0, 0)));
+}
+
 /* The mapping is never touched, so the machine needs no pool of huge pages. */
 CASE(part_of_a_huge_page)
 {

@@ -59,7 +59,9 @@ fn one_by_one(interruption: Interruption) {
             fate,
         })
     };
-    let cases: Vec<Case> = State::ALL.iter().flat_map(cases_of).collect();
+    let prefixes = std::env::var("HOMING_KINDS").unwrap_or_default();
+    let is_selected = |case: &Case| prefixes.split(',').any(|prefix| case.name.starts_with(prefix));
+    let cases: Vec<Case> = State::ALL.iter().flat_map(cases_of).filter(is_selected).collect();
     assert_no_faults(
         &cases.chunks(CONCURRENT_CASES).flat_map(|cases| check(&lab, cases)).collect::<Vec<_>>(),
     );
@@ -173,7 +175,7 @@ impl Case {
             Fate::Carried | Fate::AtHome => refusal.is_none() && is_same,
             Fate::Refused if was_lost => outputs[0].ends_with("status 75\n"),
             Fate::Refused => refusal.is_some() && is_same,
-            Fate::Lost => {
+            Fate::Reset | Fate::Lost => {
                 refusal.is_none() && !is_same && outputs.iter().all(|it| it.ends_with("status 0\n"))
             }
         };
@@ -318,9 +320,7 @@ const SCRIPTS: [(&str, &str); 4] = [
     ("settings.py", include_str!("../../programs/checkpoints/settings.py")),
 ];
 
-const OF_ROOT: [State; 10] = [
-    // A return maps the whole memory anew, which must then fit into RLIMIT_MEMLOCK.
-    State::FutureLocks,
+const OF_ROOT: [State; 9] = [
     State::IoPorts,
     State::RootDirectory,
     State::Namespaces,
@@ -333,8 +333,7 @@ const OF_ROOT: [State; 10] = [
 ];
 
 /// The kinds that would disturb the probes of others in the same process.
-const EXCLUSIVE: [State; 4] =
-    [State::FutureLocks, State::InstructionTraps, State::NamedPtracer, State::OtherSettings];
+const EXCLUSIVE: [State; 2] = [State::NamedPtracer, State::TimerIds];
 
 const CONCURRENT_CASES: usize = 8;
 

@@ -80,6 +80,9 @@ const CALLS: &[Case] = &[
     ("protected_arguments", Moves),
     ("protected_anonymous_arguments", Moves),
     ("buffer_that_is_protected_during_a_call", Moves),
+    ("trap_for_cpuid_away", ComesHome("arch_prctl with option 0x1012")),
+    ("trap_for_rdtsc_in_a_thread", Refused("PR_SET_TSC")),
+    ("dispatch_of_system_calls", Refused("its own system calls")),
     ("memory_policy_without_nodes", Moves),
     ("memory_policy_with_nodes", ComesHome("mbind with mode 2, flags 0x0")),
 ];
@@ -127,6 +130,9 @@ const MEMORY: &[Case] = &[
     ("query_of_a_mapping", ComesHome("ioctl with PROCMAP_QUERY")),
     ("locked_memory", Moves),
     ("limit_on_locked_memory", Moves),
+    ("code_with_a_protection_key", Moves),
+    ("future_locks_away", ComesHome("mlockall with MCL_FUTURE")),
+    ("future_locks_at_home", Refused("mlockall with MCL_FUTURE")),
     ("forks_while_pages_come", Moves),
     ("bounds_of_the_stack", Moves),
     ("resident_memory", Moves),
@@ -191,6 +197,7 @@ const TRANSFERS: &[Case] = &[
     ("transfers_of_many_datagrams", Moves),
     ("transfers_that_never_block", Moves),
     ("reset_ends_a_continued_transfer", Moves),
+    ("transfers_whose_descriptor_is_reused", Moves),
     ("blocked_receive_with_a_control_buffer", Refused("which a stop could cut short")),
     ("later_receive_with_a_control_buffer", ComesHome("recvmsg with MSG_WAITALL and a control buffer")),
 ];

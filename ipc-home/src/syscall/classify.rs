@@ -1,5 +1,7 @@
 //! Decides how a system call is handled, based on its number and arguments.
 
+use syscalls::abi::ARCH_GET_CPUID;
+
 use super::futex::{FutexOperation, TIMESPEC_BYTES};
 use super::table::row;
 use super::vocabulary::{Arg, Len, Route, Special};
@@ -24,13 +26,23 @@ pub fn classify(nr: u32, args: &[u64; 6]) -> Route {
     match row.runs_at {
         Route::Special(Special::Sleep | Special::Rusage) if trap() == SeccompAction::Notify => Route::Home,
         Route::Special(Special::Sleep | Special::Rusage) => Route::Local,
-        Route::Special(Special::Clock | Special::ArchPrctl) if trap() == SeccompAction::Allow => Route::Local,
+        Route::Special(Special::Clock) if trap() == SeccompAction::Allow => Route::Local,
         Route::Special(Special::MemPolicy) if is_local_numa_policy(args) => Route::Local,
         Route::Special(Special::MemPolicy) => Route::ComesHome(libc::ENOSYS),
+        Route::Special(Special::ArchPrctl) if trap() == SeccompAction::Allow => Route::Local,
+        Route::Special(Special::ArchPrctl) => route_of_arch_option(args[0] & u64::from(u32::MAX)),
+        class => class,
+    }
+}
+
+/// Returns where an option of `arch_prctl` runs that the seccomp filter does not allow.
+fn route_of_arch_option(option: u64) -> Route {
+    match option {
+        ARCH_GET_CPUID | ARCH_GET_XCOMP_SUPP..=ARCH_REQ_XCOMP_PERM | ARCH_CET_STATUS => Route::Local,
         // A thread with a shadow stack could never leave its guest. Coming home instead would recall every program that
         // starts away, where glibc asks for one by default; after this error it runs without.
-        Route::Special(Special::ArchPrctl) => Route::Refuse(libc::EINVAL),
-        class => class,
+        _ if option & !0xff == ARCH_SHSTK_BASE => Route::Refuse(libc::EINVAL),
+        _ => Route::ComesHome(libc::EINVAL),
     }
 }
 
@@ -136,7 +148,7 @@ pub fn filter_rule(class: Route) -> FilterRule {
             FilterRule::ByArgBits { arg: 0, mask: !0, value: RUSAGE_CHILDREN, equal: Notify, other: Trace }
         }
         Special::ArchPrctl => {
-            FilterRule::ByArgBits { arg: 0, mask: !0xff, value: ARCH_SHSTK_BASE, equal: Notify, other: Allow }
+            FilterRule::ByArgBits { arg: 0, mask: !7, value: ARCH_SEGMENT_BASE, equal: Allow, other: Notify }
         }
         Special::Munmap => FilterRule::Always(Trace),
         Special::Clock => {
@@ -169,6 +181,12 @@ const TIMER_ABSTIME: u32 = 1;
 /// This bit is set in the ID of every CPU-time clock. Other clocks with this bit are read through the vDSO.
 const CPU_CLOCK_BIT: u32 = 2;
 /// `ARCH_SHSTK_ENABLE` and the other requests about shadow stacks, without their low byte.
-const ARCH_SHSTK_BASE: u32 = 0x5000;
+const ARCH_SHSTK_BASE: u64 = 0x5000;
+/// The four options that get and set the bases of FS and GS, without their low three bits.
+const ARCH_SEGMENT_BASE: u32 = 0x1000;
+const ARCH_GET_XCOMP_SUPP: u64 = 0x1021;
+const ARCH_REQ_XCOMP_PERM: u64 = 0x1023;
+/// glibc 2.28 to 2.38 ask for this at every start, although Linux has never had it.
+const ARCH_CET_STATUS: u64 = 0x3001;
 /// The `getrusage` target `RUSAGE_CHILDREN` (-1), as the seccomp filter sees it.
 const RUSAGE_CHILDREN: u32 = u32::MAX;

@@ -22,6 +22,8 @@ pub(crate) enum Control {
     AdvisedHugePages,
     FutureLocks,
     DefaultKeyring,
+    TimerIds,
+    GuestTiles,
 }
 
 /// How a control is read. One that the kernel lacks, or does not show to this user, has its default.
@@ -29,8 +31,8 @@ pub(crate) enum Control {
 pub(crate) enum Query {
     /// The call with these arguments returns it.
     Returned(i64, [u64; 2]),
-    /// This option of prctl(2) writes it as an `int`.
-    Written(u64),
+    /// The call with this option writes it, and its first 32 bits count.
+    Written(i64, u64),
     /// The value is 1 if a new mapping is locked.
     LockedMapping,
 }
@@ -62,7 +64,7 @@ pub(crate) const OF_THREAD: &[Row] = &[
     Row {
         control: Control::ParentDeathSignal,
         name: "PR_SET_PDEATHSIG",
-        query: Query::Written(libc::PR_GET_PDEATHSIG as u64),
+        query: Query::Written(SYS_prctl, libc::PR_GET_PDEATHSIG as u64),
         is_changed: |signal| signal != 0,
         set: |signal| (SYS_prctl, [libc::PR_SET_PDEATHSIG as u64, signal, 0]),
     },
@@ -76,7 +78,7 @@ pub(crate) const OF_THREAD: &[Row] = &[
     Row {
         control: Control::TimeStampCounter,
         name: "PR_SET_TSC",
-        query: Query::Written(libc::PR_GET_TSC as u64),
+        query: Query::Written(SYS_prctl, libc::PR_GET_TSC as u64),
         is_changed: |mode| mode != libc::PR_TSC_ENABLE as u64,
         set: |mode| (SYS_prctl, [libc::PR_SET_TSC as u64, mode, 0]),
     },
@@ -147,6 +149,20 @@ pub(crate) const OF_PROCESS: &[Row] = &[
         set: |bits| (SYS_prctl, [libc::PR_SET_THP_DISABLE as u64, 1, bits & !1]),
     },
     Row {
+        control: Control::TimerIds,
+        name: "PR_TIMER_CREATE_RESTORE_IDS",
+        query: Query::Returned(SYS_prctl, [PR_TIMER_CREATE_RESTORE_IDS, PR_TIMER_CREATE_RESTORE_IDS_GET]),
+        is_changed: |is_on| is_on != 0,
+        set: |is_on| (SYS_prctl, [PR_TIMER_CREATE_RESTORE_IDS, is_on, 0]),
+    },
+    Row {
+        control: Control::GuestTiles,
+        name: "ARCH_REQ_XCOMP_GUEST_PERM",
+        query: Query::Written(SYS_arch_prctl, ARCH_GET_XCOMP_GUEST_PERM),
+        is_changed: |components| components >> XFEATURE_XTILE_DATA & 1 != 0,
+        set: |_| (SYS_arch_prctl, [ARCH_REQ_XCOMP_GUEST_PERM, XFEATURE_XTILE_DATA, 0]),
+    },
+    Row {
         control: Control::FutureLocks,
         name: "mlockall",
         query: Query::LockedMapping,
@@ -180,3 +196,8 @@ const PR_GET_IO_FLUSHER: u64 = 58;
 const SECBIT_KEEP_CAPS: u64 = 1 << 4;
 const ARCH_GET_CPUID: u64 = 0x1011;
 const ARCH_SET_CPUID: u64 = 0x1012;
+const PR_TIMER_CREATE_RESTORE_IDS: u64 = 77;
+const PR_TIMER_CREATE_RESTORE_IDS_GET: u64 = 2;
+const ARCH_GET_XCOMP_GUEST_PERM: u64 = 0x1024;
+const ARCH_REQ_XCOMP_GUEST_PERM: u64 = 0x1025;
+const XFEATURE_XTILE_DATA: u64 = 18;

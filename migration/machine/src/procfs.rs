@@ -21,7 +21,9 @@ pub use environment::Environment;
 pub use fdinfo::{FdInfo, descriptors, fd_path, may_have_posix_lock, try_descriptors};
 pub use limits::{RESOURCES, ResourceLimits, resource_limit};
 pub use loadavg::LoadAvg;
-pub use maps::{MapLine, listed_inode, maps, maps_with_flags, may_write_file_via, parse_map_line};
+pub use maps::{
+    MapLine, listed_inode, maps, maps_with_flags, may_write_file_via, parse_map_line, protection_key,
+};
 #[cfg(test)]
 pub(crate) use maps::{parse_maps, parse_smaps};
 pub use memory::{ProcessMemory, available_memory_bytes, is_memory_short, memory_bytes};

@@ -72,7 +72,7 @@ pub(crate) fn restore_mlocks(batch: &mut SyscallBatch, layout: &Layout) {
 }
 
 /// Discards pages, as if they had never been written, and prevents huge pages from populating them again. This also
-/// works in a deputy whose new mappings are locked by `mlockall`.
+/// works in locked mappings.
 pub(crate) fn discard_pages(
     remote: &mut Injector<'_>,
     layout: &Layout,

@@ -35,6 +35,7 @@ impl ProcessRestorer<'_> {
         name: Option<&str>,
         kept: u64,
     ) -> Result<(), BuildError> {
+        image.mapping_keys.restore(&mut self.remote, &image.layout)?;
         let mut batch = SyscallBatch::default();
         if let Some(name) = name {
             self.restore_mm_fields(&mut batch, &image.mm_fields.with_hidden_arguments())?;

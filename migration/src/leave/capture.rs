@@ -12,6 +12,7 @@ use machine::sys::signal::in_set;
 
 use crate::cpu::tiles;
 use crate::leave::freeze::{FrozenProcess, FrozenThread};
+use crate::leave::home_settings::{HomeSetting, Probe};
 use crate::leave::timers;
 use crate::leave::waits::make_restart_portable;
 use crate::process::call_site::RecoveryArea;
@@ -22,6 +23,7 @@ use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::travel::image::{
     Backing, Layout, MmFields, NO_ALTERNATE_STACK, ProcessImage, SignalAction, ThreadImage, Vma,
 };
+use crate::travel::protection_keys::MappingKeys;
 use crate::travel::usage::CpuUsage;
 
 /// An error from capturing a process.
@@ -39,6 +41,9 @@ pub enum CaptureError {
     /// Home's kernel would refuse to map this memory again when the process returns.
     #[error("it has memory that is both writable and executable, and has since forbidden that (PR_SET_MDWE)")]
     WritableCodeWithMdwe,
+    /// The process has a setting that a body would lack.
+    #[error(transparent)]
+    HomeSetting(#[from] HomeSetting),
     /// More signals are pending than an image can hold.
     #[error("it has more than {PENDING_SIGNALS_MAX} pending signals; try again when it has handled them")]
     TooManySignals,
@@ -79,13 +84,41 @@ impl InjectionMethod<'_> {
 /// Captures the image of a frozen process. Its threads stay frozen and unchanged.
 ///
 /// # Errors
-/// Fails if the process dies or `/proc` has unexpected content.
+/// Fails if the process dies, has state that cannot migrate, or `/proc` has unexpected content.
 pub fn capture(
     frozen: &mut FrozenProcess,
     layout: Layout,
     injection: InjectionMethod<'_>,
     waiter: &Waiter,
 ) -> Result<ProcessImage, CaptureError> {
+    let (mut image, setting) = capture_with_obstacle(frozen, layout, injection, false, waiter)?;
+    image.mapping_keys = MappingKeys::take_from(&mut image.layout);
+    setting.map_or(Ok(image), |setting| Err(setting.into()))
+}
+
+/// Like [`capture`], for a checkpoint. The protection keys stay in the layout, and a setting that no checkpoint can
+/// hold is returned.
+///
+/// # Errors
+/// As for that function.
+pub fn capture_for_checkpoint(
+    frozen: &mut FrozenProcess,
+    layout: Layout,
+    area: &RecoveryArea,
+    waiter: &Waiter,
+) -> Result<(ProcessImage, Option<HomeSetting>), CaptureError> {
+    let (image, setting) =
+        capture_with_obstacle(frozen, layout, InjectionMethod::Recoverable(area), true, waiter)?;
+    Ok((ProcessImage { mapping_keys: MappingKeys::omitted(), ..image }, setting))
+}
+
+fn capture_with_obstacle(
+    frozen: &mut FrozenProcess,
+    layout: Layout,
+    injection: InjectionMethod<'_>,
+    is_for_checkpoint: bool,
+    waiter: &Waiter,
+) -> Result<(ProcessImage, Option<HomeSetting>), CaptureError> {
     let pid = frozen.pid;
     let proc = |error| CaptureError::ReadProcfs(pid, error);
     let memory = open_memory(pid).map_err(proc)?;
@@ -109,7 +142,7 @@ pub fn capture(
         }
     }
     let threads = std::mem::take(&mut frozen.threads);
-    let last = threads.len().saturating_sub(1);
+    let (last, mut setting) = (threads.len().saturating_sub(1), None);
     for (index, FrozenThread { task, signal }) in threads.into_iter().enumerate() {
         let mut captured = capture_thread(&task, injection.home_pid(task.tid())?, signal.as_ref(), &memory)?;
         captured.pending_signals.extend(pending.get_mut(index).map(std::mem::take).unwrap_or_default());
@@ -134,6 +167,13 @@ pub fn capture(
         reader.read_thread_state(&mut remote, &mut captured)?;
         let cpu_time = reader.read_cpu_time(&mut remote, libc::RUSAGE_THREAD)?;
         reader.image.resource_usage.threads.push((captured.tid, cpu_time));
+        let probe = Probe { memory: &memory, scratch: reader.scratch, is_for_checkpoint };
+        if at_home && index == 0 {
+            setting = probe.of_process(&mut remote, &reader.image.layout)?;
+        }
+        if at_home && setting.is_none() {
+            setting = probe.of_thread(&mut remote, pid)?;
+        }
         if index == last && at_home {
             scratch::unmap(&mut remote, reader.scratch)?;
         }
@@ -154,12 +194,12 @@ pub fn capture(
             image.threads[index].pending_signals.clear();
         }
     }
-    Ok(image)
+    Ok((image, setting))
 }
 
 /// Captures a deputy that has called `execve` and has at most [loaded its libraries](super::loading) since. No call is
 /// injected, because `execve` resets everything that only the process itself could query, except CPU-time interval
-/// timers, which a deputy never has. Pending signals stay queued at home. The image has no resource usage, because the
+/// timers and [home settings](super::home_settings), which a deputy never has. Pending signals stay queued at home. The image has no resource usage, because the
 /// guest continues the account of the previous program.
 ///
 /// # Errors

@@ -7,6 +7,7 @@ pub mod deputize;
 pub mod freeze;
 
 pub mod clone_vm;
+pub mod home_settings;
 pub mod loading;
 pub mod obstacles;
 pub mod robust_lists;

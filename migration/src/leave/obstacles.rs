@@ -210,6 +210,10 @@ fn thread_obstacles(status: &str) -> Vec<Reason> {
                 .because("it uses a shadow stack; start it with GLIBC_TUNABLES=glibc.cpu.hwcaps=-SHSTK"),
         );
     }
+    if !matches!(value("untag_mask"), "" | "0xffffffffffffffff") {
+        reasons
+            .push(ReasonCode::ProcessState.because("it has tags in its pointers (ARCH_ENABLE_TAGGED_ADDR)"));
+    }
     reasons
 }
 
@@ -346,6 +350,12 @@ mod tests {
         };
         assert_eq!(thread_obstacles(&status("")), []);
         assert!(thread_obstacles(&status("shstk "))[0].to_string().contains("shadow stack"));
+    }
+
+    #[test]
+    fn tagged_addresses_are_an_obstacle() {
+        assert_eq!(thread_obstacles("untag_mask:\t0xffffffffffffffff\n"), []);
+        assert_eq!(thread_obstacles("untag_mask:\t0x81ffffffffffffff\n").len(), 1);
     }
 
     #[test]

@@ -14,6 +14,7 @@ use machine::sys::wait::Event;
 
 use crate::process::call_site::{
     InjectionSite, RecoveryArea, SYSCALL_INT3_BYTES, SYSCALL_INT3_CODE, SYSCALL_OPCODE,
+    restart_spurious_eintr,
 };
 use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
 
@@ -193,6 +194,16 @@ impl<'w> Injector<'w> {
         Ok(syscall_result(result))
     }
 
+    /// Returns whether syscall user dispatch intercepts an injected call. Only [`Injector::restore`] may follow.
+    pub(crate) fn is_dispatched(&mut self) -> Result<bool, TraceError> {
+        // The kernel would reset the handler of a blocked SIGSYS.
+        self.task.iter().try_for_each(|task| task.set_signal_mask(ALL_SIGNALS & !bit(libc::SIGSYS)))?;
+        match self.call(libc::SYS_getpid, []) {
+            Err(TraceError::Dispatched(_)) => Ok(true),
+            result => result.map(|_| false),
+        }
+    }
+
     /// Begins a blocking call and interrupts it at once, so that the thread has its restart block. Returns the raw
     /// result. The thread must have been seized.
     ///
@@ -310,7 +321,7 @@ impl<'w> Injector<'w> {
     }
 
     fn resend_deferred_signals(&self, task: &Stopped) {
-        for number in [libc::SIGSTOP, libc::SIGTRAP] {
+        for number in [libc::SIGSTOP, libc::SIGTRAP, libc::SIGSYS] {
             if self.deferred_signals & bit(number) != 0 {
                 // This fails only if the thread has exited.
                 let _ = signal::tkill(task.tid(), number);
@@ -370,6 +381,12 @@ impl<'w> Injector<'w> {
                 Event::Signal(libc::SIGTRAP) if stopped.signal_info()?.code() <= 0 => {
                     self.deferred_signals |= bit(libc::SIGTRAP);
                 }
+                Event::Signal(libc::SIGSYS) if self.restore_code_at.is_some() => {
+                    if stopped.signal_info()?.code() == SYS_USER_DISPATCH {
+                        return Err(self.abandon_dispatched(stopped)?);
+                    }
+                    self.deferred_signals |= bit(libc::SIGSYS);
+                }
                 _ => {}
             }
             // After any other stop, such as an earlier interrupt or a group-stop, continue the call.
@@ -377,6 +394,13 @@ impl<'w> Injector<'w> {
         }
         // The body has made the code page unusable, so every attempt faults.
         Err(TraceError::Kernel { what: "an injected call", tid: task.tid(), errno: Errno(libc::EFAULT) })
+    }
+
+    /// Restores a thread that intercepts injected calls, as it would intercept that of the recovery code.
+    fn abandon_dispatched(&mut self, task: Stopped) -> Result<TraceError, TraceError> {
+        task.set_signal_mask(self.saved_signal_mask)?;
+        task.set_registers(&restart_spurious_eintr(self.registers))?;
+        Ok(TraceError::Dispatched(self.task.insert(task).tid()))
     }
 }
 
@@ -417,6 +441,9 @@ pub(crate) fn syscall_result(result: i64) -> Result<u64, Errno> {
 
 /// The stop at the `int3` that ends injected code.
 const TRAP: Event = Event::Signal(libc::SIGTRAP);
+
+/// The `si_code` of a SIGSYS from syscall user dispatch.
+const SYS_USER_DISPATCH: i32 = 2;
 
 /// Maximum number of unrelated stops during one call, such as those for job control and debugger signals.
 const UNRELATED_STOPS_MAX: u32 = 10_000;

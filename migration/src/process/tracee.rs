@@ -30,6 +30,9 @@ pub enum TraceError {
     /// The task did not stop in time.
     #[error("task {0} did not stop within {1:?}")]
     TimedOut(LocalPid, Duration),
+    /// The task has syscall user dispatch, and is unchanged.
+    #[error("task {0} intercepts its own system calls (PR_SET_SYSCALL_USER_DISPATCH)")]
+    Dispatched(LocalPid),
     /// The kernel refused the operation.
     #[error("{what} on task {tid} failed")]
     Kernel {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::process::deadline::CallExpiry;
 use crate::process::limits::Limits;
 use crate::travel::pages::{PAGE, PageRun};
+use crate::travel::protection_keys::MappingKeys;
 use crate::travel::usage::PastUsage;
 pub use machine::sys::ptrace::{Registers, RseqArea};
 
@@ -50,6 +51,9 @@ pub struct ProcessImage {
     pub may_use_amx: bool,
     /// The flags of `PR_SET_MDWE`, with which the kernel refuses to make memory executable.
     pub mdwe_flags: u8,
+    /// The protection keys of its mappings.
+    #[serde(default = "MappingKeys::omitted", skip_serializing_if = "MappingKeys::is_omitted")]
+    pub mapping_keys: MappingKeys,
     /// The limits that a guest enforces on the process. They are not encoded with the image, because home adds them
     /// after the source has computed the image's digest.
     #[serde(skip)]
@@ -85,6 +89,9 @@ pub struct Layout {
     pub special_vmas: Vec<SpecialVma>,
     /// Guard pages that the program has installed (`MADV_GUARD_INSTALL`). Filled in only when the process is frozen.
     pub guards: Vec<PageRun>,
+    /// The start and the protection key of each mapping that has one, until a capture takes them.
+    #[serde(skip)]
+    pub keys: Vec<(u64, u64)>,
 }
 
 impl Layout {
@@ -112,8 +119,8 @@ impl TryFrom<UncheckedMemoryLayout> for Layout {
     type Error = InvalidMemoryRange;
 
     fn try_from(unchecked: UncheckedMemoryLayout) -> Result<Layout, InvalidMemoryRange> {
-        let layout =
-            Layout { vmas: unchecked.vmas, special_vmas: unchecked.special_vmas, guards: unchecked.guards };
+        let UncheckedMemoryLayout { vmas, special_vmas, guards } = unchecked;
+        let layout = Layout { vmas, special_vmas, guards, keys: Vec::new() };
         layout.vmas.iter().try_for_each(|vma| check_range(vma.start, vma.end))?;
         layout.special_vmas.iter().try_for_each(|vma| check_range(vma.start, vma.end))?;
         let are_disjoint = layout.vmas.is_sorted_by(|before, after| before.end <= after.start);
@@ -153,6 +160,10 @@ pub struct Vma {
 impl Vma {
     pub(crate) fn is_executable(&self) -> bool {
         self.protection & libc::PROT_EXEC.unsigned_abs() != 0
+    }
+
+    pub(crate) fn is_execute_only(&self) -> bool {
+        self.protection == libc::PROT_EXEC.unsigned_abs()
     }
 
     /// Returns whether the program can write to the mapping.
@@ -381,11 +392,37 @@ pub struct ThreadImage {
 
 /// How far an interrupted read or write has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "EncodedProgress", into = "EncodedProgress")]
 pub struct TransferProgress {
     /// The bytes that have been transferred.
     pub bytes: u64,
     /// Whether the call is known to be on a regular file, where no signal handler ends it.
     pub is_regular_file: bool,
+    /// Whether another thread has closed or replaced the call's descriptor, so that no further piece may follow.
+    pub has_lost_descriptor: bool,
+}
+
+/// A checkpoint omits a new field at its default, which a message cannot. So the flag is a bit that no count reaches.
+#[derive(Serialize, Deserialize)]
+struct EncodedProgress {
+    bytes: u64,
+    is_regular_file: bool,
+}
+
+const LOST_DESCRIPTOR_BIT: u64 = 1 << 63;
+
+impl From<TransferProgress> for EncodedProgress {
+    fn from(progress: TransferProgress) -> EncodedProgress {
+        let flag = if progress.has_lost_descriptor { LOST_DESCRIPTOR_BIT } else { 0 };
+        EncodedProgress { bytes: progress.bytes | flag, is_regular_file: progress.is_regular_file }
+    }
+}
+
+impl From<EncodedProgress> for TransferProgress {
+    fn from(EncodedProgress { bytes, is_regular_file }: EncodedProgress) -> TransferProgress {
+        let has_lost_descriptor = bytes & LOST_DESCRIPTOR_BIT != 0;
+        TransferProgress { bytes: bytes & !LOST_DESCRIPTOR_BIT, is_regular_file, has_lost_descriptor }
+    }
 }
 
 /// The remaining timeout of a system call that must be restarted.
@@ -421,8 +458,7 @@ mod tests {
             advice: Advice::default(),
         };
         let mut bytes = Vec::new();
-        let layout =
-            Layout { vmas: ranges.iter().map(vma).collect(), special_vmas: Vec::new(), guards: Vec::new() };
+        let layout = Layout { vmas: ranges.iter().map(vma).collect(), ..Layout::default() };
         wire::encode(&layout, &mut bytes).expect("the layout should encode");
         wire::decode::<Layout>(&bytes).is_ok()
     }

@@ -14,7 +14,7 @@ use crate::leave::{obstacles, segments};
 use crate::process::scratch;
 use crate::travel::home_shared::{SharedMemoryPlan, split_mapping};
 use crate::travel::image::{Advice, Backing, Layout, MadviseHints, SpecialVma, Vma};
-use crate::travel::shared;
+use crate::travel::{protection_keys, shared};
 
 /// Returns why a mapping prevents the process from migrating.
 fn mapping_obstacle(map: &MapLine, code: ReasonCode, text: &str) -> Reason {
@@ -100,6 +100,16 @@ pub fn from_mappings(
             obstacles.push(segment_obstacle(pid, id));
         }
         let vma = classify_mapping(pid, &map, &flags, site, &mut obstacles);
+        if let Some(key) = procfs::protection_key(&flags) {
+            layout.keys.push((vma.start, key));
+            if !matches!(site, InspectedAt::Guest { .. }) && !protection_keys::may_leave(&vma) {
+                obstacles.push(mapping_obstacle(
+                    &map,
+                    KEYED_DATA,
+                    "data with a protection key (pkey_mprotect)",
+                ));
+            }
+        }
         match site {
             InspectedAt::Guest { home_shared, .. } => split_mapping(vma, home_shared, &mut layout.vmas),
             InspectedAt::Home | InspectedAt::HomeWriteTracked(_) => layout.vmas.push(vma),
@@ -210,6 +220,9 @@ pub(crate) fn free_range_excluding(layout: &Layout, taken: &Range<u64>, bytes: u
             && layout.special_vmas.iter().all(|vma| is_free(vma.start, vma.end))
     })
 }
+
+/// The code that tells data with a protection key, which a checkpoint can save, from the other obstacles of a layout.
+pub const KEYED_DATA: ReasonCode = ReasonCode::ProcessState;
 
 /// Maximum number of mappings of a process that leaves home.
 const MAPPINGS_MAX: usize = 30_000;

@@ -10,6 +10,7 @@ pub mod layout;
 pub mod pages;
 pub mod precopy;
 pub mod program;
+pub mod protection_keys;
 pub mod shared;
 pub mod shared_space;
 pub mod tracking;

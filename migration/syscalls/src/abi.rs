@@ -18,3 +18,6 @@ pub const USER_SPACE_END: u64 = 0x7fff_ffff_f000;
 
 /// Maximum number of iovecs or messages in one call (the kernel's `UIO_MAXIOV`).
 pub const IOVECS_MAX: u64 = 1024;
+
+/// The option of arch_prctl(2) that returns 0 if `cpuid` faults.
+pub const ARCH_GET_CPUID: u64 = 0x1011;

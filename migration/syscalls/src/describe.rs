@@ -19,6 +19,7 @@ fn describe_argument(nr: u32, args: &[u64; 6]) -> Option<String> {
         libc::SYS_setsockopt => Some(format!("level {}, option {}", int(1), int(2))),
         libc::SYS_recvmsg => Some(format!("descriptor {}, flags {:#x}", int(0), int(2))),
         libc::SYS_recvfrom => Some(format!("descriptor {}, a buffer of {} bytes", int(0), args[2])),
+        libc::SYS_arch_prctl => Some(format!("option {:#x}", int(0))),
         libc::SYS_mbind => Some(format!("mode {}, flags {:#x}", int(2), int(5))),
         libc::SYS_process_vm_readv | libc::SYS_process_vm_writev => Some(format!("pid {}", int(0))),
         _ => home_only::find_home_only_argument(nr, args).map(|(name, _)| name.to_owned()),

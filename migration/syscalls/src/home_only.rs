@@ -34,6 +34,8 @@ pub(super) fn find_home_only_argument(nr: u32, args: &[u64; 6]) -> Option<(&'sta
         libc::SYS_timer_create if int(0) == libc::CLOCK_THREAD_CPUTIME_ID => {
             ("CLOCK_THREAD_CPUTIME_ID", libc::EINVAL)
         }
+        // A return maps all memory anew, which would then have to fit into the limit on locked memory.
+        libc::SYS_mlockall if int(0) & libc::MCL_FUTURE != 0 => ("MCL_FUTURE", libc::ENOMEM),
         // These flags query the policy of an address or the NUMA node of its page.
         libc::SYS_get_mempolicy if args[4] != 0 => ("MPOL_F_* flags", libc::ENOSYS),
         _ => return None,
@@ -69,7 +71,7 @@ mod tests {
         let names: Vec<_> = matching.map(|row| row.name).collect();
         assert_eq!(
             names.join(" "),
-            "setitimer sendto sendmsg setsockopt setrlimit timer_create clock_nanosleep get_mempolicy prlimit64 sendmmsg"
+            "setitimer sendto sendmsg setsockopt mlockall setrlimit timer_create clock_nanosleep get_mempolicy prlimit64 sendmmsg"
         );
     }
 }

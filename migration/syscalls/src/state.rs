@@ -33,6 +33,8 @@ pub enum Fate {
     AtHome,
     /// The interruption is refused, and the program runs on. For a recovery, the program has no point.
     Refused,
+    /// The program continues with the default, which changes only its speed and what it reads back about this state.
+    Reset,
     /// The program continues without the state. This needs a reason why it can be neither carried nor refused.
     Lost,
 }
@@ -84,11 +86,13 @@ kinds! {
     GuardPages         Carried AtHome  Carried Carried "guard pages";
     MemoryLocks        Carried AtHome  Carried Carried "locked anonymous memory";
     FileMappingLocks   Carried AtHome  Carried Refused "locked mappings of files";
-    FutureLocks        Lost    AtHome  Carried AtHome  "`MCL_FUTURE`";
-    DroppableMemory    Lost    AtHome  Carried Lost    "`MAP_DROPPABLE`";
-    RangePolicies      Lost    AtHome  Carried Lost    "NUMA policies of mappings";
-    MappingNames       Lost    AtHome  Carried Lost    "names of anonymous mappings";
-    ProtectionKeys     Lost    AtHome  Carried Lost    "protection keys";
+    FutureLocks        Refused AtHome  Carried Refused "`MCL_FUTURE`";
+    DroppableMemory    Reset   AtHome  Carried Reset   "`MAP_DROPPABLE`";
+    RangePolicies      Reset   AtHome  Carried Reset   "NUMA policies of mappings";
+    MappingNames       Reset   AtHome  Carried Reset   "names of anonymous mappings";
+    KeyedCode          Carried AtHome  Carried Carried "protection keys of generated code";
+    KeyedData          Refused AtHome  Carried Refused "protection keys of other memory";
+    TaggedAddresses    Refused AtHome  Refused Refused "tags in pointers (Intel LAM)";
     SealedMemory       Refused AtHome  Refused Refused "sealed memory";
     HugePagePool       Refused AtHome  Refused Refused "memory from a huge page pool";
     SecretMemory       Refused AtHome  Refused Refused "secret memory";
@@ -98,6 +102,8 @@ kinds! {
     WriteExecuteDenial Carried AtHome  Carried Carried "the denial of writable code";
     HugePageSetting    AtHome  AtHome  Carried AtHome  "the process's setting for transparent huge pages";
     MemoryMerge        AtHome  AtHome  Carried AtHome  "the process's setting for merging pages";
+    ProtectionKeys     AtHome  AtHome  Carried AtHome  "the allocation of protection keys";
+    FutexHash          AtHome  AtHome  Reset   AtHome  "the size of the private futex hash";
     Membarriers        Carried AtHome  Carried Carried "registrations for memory barriers";
 
     Threads            Carried AtHome  Carried Carried "threads, with their IDs, registers and thread-local storage";
@@ -105,9 +111,9 @@ kinds! {
     UnsharedThreads    AtHome  AtHome  Refused AtHome  "a thread with its own descriptors or working directory";
     TileRegisters      Carried AtHome  Carried Carried "the permission to use AMX";
     ShadowStack        Refused AtHome  Refused Refused "a shadow stack";
-    SegmentTable       Lost    AtHome  Refused AtHome  "a local descriptor table";
-    InstructionTraps   Lost    AtHome  Carried AtHome  "traps for `rdtsc` and `cpuid`";
-    IoPorts            Lost    AtHome  Lost    AtHome  "root's access to I/O ports";
+    SegmentTable       Refused AtHome  Refused Refused "a local descriptor table";
+    InstructionTraps   Refused AtHome  Carried Refused "traps for `rdtsc` and `cpuid`";
+    IoPorts            Refused AtHome  Refused Refused "root's access to I/O ports";
     Executable         AtHome  AtHome  Carried AtHome  "the executable";
     Children           AtHome  AtHome  Carried AtHome  "children and zombies, with their IDs";
     Sessions           AtHome  AtHome  Carried AtHome  "sessions and process groups";
@@ -115,12 +121,13 @@ kinds! {
     Names              AtHome  AtHome  Carried AtHome  "the names of threads";
     Tracer             Refused Refused Refused Refused "a tracer";
     AnyPtracer         AtHome  AtHome  Carried AtHome  "Yama's permission for any process to trace it";
-    NamedPtracer       AtHome  AtHome  Lost    AtHome  "Yama's permission for one process to trace it";
+    NamedPtracer       AtHome  AtHome  Carried AtHome  "Yama's permission for other processes of the tree to trace it";
 
     SignalActions      Carried AtHome  Carried Carried "signal actions";
     SignalMasks        Carried AtHome  Carried Carried "signal masks and alternate stacks";
     PendingSignals     AtHome  AtHome  Carried AtHome  "pending signals";
     Timers             AtHome  AtHome  Carried AtHome  "the alarm and POSIX timers";
+    TimerIds           AtHome  AtHome  Carried AtHome  "the choice of the IDs of new timers";
     CpuTimers          Refused AtHome  Refused Refused "timers of CPU time";
     CpuLimit           Refused AtHome  Refused Refused "a limit on CPU time";
     CpuTime            Carried AtHome  Lost    AtHome  "the CPU time that was used at home";
@@ -130,7 +137,8 @@ kinds! {
     MemoryPolicy       AtHome  AtHome  Carried AtHome  "a thread's NUMA policy";
     ThreadControls     AtHome  AtHome  Carried AtHome  "personality, speculation controls, the policy for machine checks and the I/O flusher flag";
     ProcSettings       AtHome  AtHome  Carried AtHome  "`oom_score_adj` and `coredump_filter`";
-    OtherSettings      AtHome  AtHome  Lost    AtHome  "options of `prctl` and `arch_prctl` that this table lacks, such as `PR_SCHED_CORE`";
+    CoreScheduling     AtHome  AtHome  Refused AtHome  "a cookie for core scheduling";
+    SliceExtension     Reset   AtHome  Reset   Reset   "rseq's extension of time slices";
     WorkingDirectory   AtHome  AtHome  Carried AtHome  "working directory and umask";
     RootDirectory      AtHome  AtHome  Refused AtHome  "another root directory";
     Namespaces         AtHome  AtHome  Refused AtHome  "other user, mount, IPC, UTS or cgroup namespaces, in any thread";
@@ -145,7 +153,7 @@ kinds! {
     Keys               AtHome  AtHome  Refused AtHome  "keys in the keyring of a thread, a process or a session";
     DefaultKeyring     AtHome  AtHome  Carried AtHome  "the choice of a keyring for requested keys";
     Seccomp            Refused AtHome  Refused Refused "a seccomp filter";
-    SyscallDispatch    Lost    AtHome  Refused AtHome  "syscall user dispatch";
+    SyscallDispatch    Refused AtHome  Refused Refused "syscall user dispatch";
     Landlock           AtHome  AtHome  Refused AtHome  "a Landlock domain";
     SecurityLabel      AtHome  AtHome  Refused AtHome  "an AppArmor profile or SELinux context that confines it";
     SemaphoreUndo      AtHome  AtHome  Refused AtHome  "System V semaphores that are held with `SEM_UNDO`";
@@ -199,6 +207,12 @@ mod tests {
         for kind in State::ALL.iter().filter(|kind| kind.fate(Interruption::Migration) == Fate::Refused) {
             assert_eq!(kind.fate(Interruption::Recovery), Fate::Refused, "{kind:?}");
         }
+    }
+
+    #[test]
+    fn only_the_cpu_time_is_lost() {
+        let is_lost = |kind: &&State| Interruption::ALL.iter().any(|by| kind.fate(*by) == Fate::Lost);
+        assert_eq!(State::ALL.iter().filter(is_lost).collect::<Vec<_>>(), [&State::CpuTime]);
     }
 
     #[test]

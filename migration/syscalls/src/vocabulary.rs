@@ -72,7 +72,8 @@ pub enum Special {
     MemLock,
     /// `mbind`: runs on the guest if it specifies no NUMA node, because NUMA node numbers refer to home.
     MemPolicy,
-    /// Runs on the guest, except that shadow stack requests fail as on a kernel without that feature (`arch_prctl`).
+    /// `arch_prctl`: the options whose state migrates run on the guest. Shadow stack requests fail as on a kernel without
+    /// that feature, and all other options bring the program home.
     ArchPrctl,
     /// A call that changes a thread setting which both kernels need. It runs on the guest and at home, and home's
     /// result is returned.

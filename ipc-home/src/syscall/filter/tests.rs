@@ -139,7 +139,7 @@ fn madvise_is_traced_only_to_install_guard_pages() {
 }
 
 #[test]
-fn arch_prctl_is_refused_only_for_shadow_stacks() {
+fn arch_prctl_runs_at_the_guest_only_if_its_state_migrates() {
     let code = seccomp_filter();
     let outcome = |option| {
         let args = [option, 1, 0, 0, 0, 0];
@@ -149,9 +149,15 @@ fn arch_prctl_is_refused_only_for_shadow_stacks() {
     for option in [0x5001, 0x5002, 0x5003, 0x5004, 0x5005, 0x1_0000_5001] {
         assert_eq!(outcome(option), (SECCOMP_RET_USER_NOTIF, Route::Refuse(libc::EINVAL)), "{option:#x}");
     }
-    // `ARCH_SET_FS`, `ARCH_REQ_XCOMP_PERM`, and `ARCH_CET_STATUS` of glibc 2.36.
-    for option in [0x1002, 0x1023, 0x3001] {
-        assert_eq!(outcome(option), (SECCOMP_RET_ALLOW, Route::Local), "{option:#x}");
+    // `ARCH_SET_FS`.
+    assert_eq!(outcome(0x1002), (SECCOMP_RET_ALLOW, Route::Local));
+    // `ARCH_REQ_XCOMP_PERM`, and `ARCH_CET_STATUS` of glibc 2.36.
+    for option in [0x1023, 0x3001] {
+        assert_eq!(outcome(option), (SECCOMP_RET_USER_NOTIF, Route::Local), "{option:#x}");
+    }
+    // `ARCH_SET_CPUID`, `ARCH_MAP_VDSO_64`, `ARCH_ENABLE_TAGGED_ADDR`, and an unknown one.
+    for option in [0x1012, 0x2003, 0x4002, 0x6001] {
+        assert_eq!(outcome(option), (SECCOMP_RET_USER_NOTIF, Route::ComesHome(libc::EINVAL)), "{option:#x}");
     }
 }
 

@@ -215,6 +215,7 @@ impl MoveError {
             MoveError::AlreadyMigrating(_) => ReasonCode::Superseded,
             MoveError::ConfinedCannotReturn | MoveError::ConfinedCannotLeaveAlone => ReasonCode::Confined,
             MoveError::ExtraPrivileges(_) => ReasonCode::Privileges,
+            MoveError::Capture(CaptureError::HomeSetting(_)) => ReasonCode::ProcessState,
             _ => ReasonCode::Other,
         }
     }
@@ -227,7 +228,11 @@ impl MoveError {
     pub(super) fn is_lasting_obstacle(&self) -> bool {
         match self {
             MoveError::SharerCannotLeave { source, .. } => source.is_lasting_obstacle(),
-            MoveError::Capture(CaptureError::CpuTimerRunning | CaptureError::WritableCodeWithMdwe) => true,
+            MoveError::Capture(
+                CaptureError::CpuTimerRunning
+                | CaptureError::WritableCodeWithMdwe
+                | CaptureError::HomeSetting(_),
+            ) => true,
             _ => false,
         }
     }

@@ -1,7 +1,6 @@
 //! The settings that most programs only inherit: scheduling, memory policies, groups, and the options of prctl(2).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 
 use itertools::Itertools;
 use machine::sys::scheduling::Attributes;
@@ -34,11 +33,9 @@ pub(crate) struct ProcessTuning {
     /// Whether it has set `PR_SET_PTRACER_ANY`, as MPI libraries do.
     #[serde(skip_serializing_if = "is_unset")]
     pub(crate) admits_any_tracer: bool,
-}
-
-impl ProcessTuning {
-    /// The protection keys of x86 that a process can allocate.
-    pub(crate) const ALLOCATABLE_KEYS: Range<u64> = 1..16;
+    /// The PID of the process of the tree that may trace it, together with its descendants.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) named_tracer: Option<u32>,
 }
 
 /// The settings in which a thread differs from a new one.

@@ -12,8 +12,10 @@ use machine::procfs;
 use machine::sys::scheduling::{self, Attributes};
 use machine::user_files::Credentials;
 use migration::arrive::restorer::ProcessRestorer;
+use migration::leave::home_settings::CAPABILITY_VERSION_3;
 use migration::process::batch::SyscallBatch;
 use migration::travel::image::Layout;
+use migration::travel::protection_keys;
 use rustix::process::{Gid, geteuid, getgid, getpriority_process};
 use rustix::thread::{sched_getaffinity, sched_setaffinity, set_thread_res_gid};
 
@@ -35,18 +37,7 @@ impl Tuner {
         leader: &mut ProcessRestorer<'_>,
         saved: &ProcessTuning,
     ) -> Result<(), RestoreError> {
-        if saved.protection_keys.is_empty() {
-            return Ok(());
-        }
-        // The kernel chooses the key, so the others are allocated too.
-        let mut allocated = BTreeSet::new();
-        for _ in ProcessTuning::ALLOCATABLE_KEYS {
-            allocated.extend(leader.remote.call(libc::SYS_pkey_alloc, [0, 0])?);
-        }
-        for key in allocated.difference(&saved.protection_keys) {
-            leader.remote.call_checked("freeing a protection key", libc::SYS_pkey_free, [*key])?;
-        }
-        self.note(PROTECTION_KEYS, allocated.is_superset(&saved.protection_keys));
+        self.note(PROTECTION_KEYS, protection_keys::allocate(&mut leader.remote, &saved.protection_keys)?);
         Ok(())
     }
 
@@ -91,11 +82,10 @@ impl Tuner {
             let is_set = procfs::read_text(&path).is_ok_and(|present| present.trim() == shown);
             self.note(name, is_set || fs::write(&path, written).is_ok());
         }
-        if saved.admits_any_tracer {
+        let any = saved.admits_any_tracer.then_some(libc::PR_SET_PTRACER_ANY);
+        if let Some(tracer) = any.or(saved.named_tracer.map(u64::from)) {
             // Without Yama this fails, and is not needed.
-            let _ = leader
-                .remote
-                .call(libc::SYS_prctl, [libc::PR_SET_PTRACER as u64, libc::PR_SET_PTRACER_ANY])?;
+            let _ = leader.remote.call(libc::SYS_prctl, [libc::PR_SET_PTRACER as u64, tracer])?;
         }
         self.set_controls(leader, controls::OF_PROCESS.iter(), &saved.controls)
     }
@@ -218,7 +208,6 @@ const NUMA_POLICY: &str = "NUMA policy";
 const PROTECTION_KEYS: &str = "protection keys";
 
 const RANGE_NAME_BYTES_MAX: usize = 79;
-const CAPABILITY_VERSION_3: u64 = 0x2008_0522;
 
 /// The kernel reads one bit less of a node mask than its argument says.
 const MAXNODE: u64 = Mask::BITS as u64 + 1;

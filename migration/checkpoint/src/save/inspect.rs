@@ -19,14 +19,13 @@ use migration::vdso;
 use super::channels::check_fired_epoll_entries;
 use super::descriptors::DescriptorTables;
 use super::files::FileTable;
-use super::locks::check_locks_of_mappings;
 use super::notifiers::check_disarmed_timers;
 use super::outsiders::Outsiders;
 use super::release::Content;
 use super::semaphores::SemaphoreSets;
 use super::temporary::History;
 use super::tree::{FrozenTree, Member};
-use super::{Order, SaveError, credentials, memory, process};
+use super::{Order, SaveError, credentials, locks, memory, process, ptracers};
 use crate::THREADS_MAX;
 use crate::caller::Mounts;
 use crate::content::{Store, Stores};
@@ -111,7 +110,10 @@ pub(super) fn inspect(
         };
         description.processes.push(Process { position, name: procfs::command(pid)?, life });
     }
-    description.doubtful_locks = check_locks_of_mappings(&files, &description, &live)?;
+    ptracers::read(tree, &mut description.processes, waiter)?;
+    let mut doubtful = locks::check_locks_of_mappings(&files, &description, &live)?;
+    doubtful.extend(locks::join_mappings(tree, &mut description)?);
+    description.doubtful_locks = doubtful.into_iter().map(|file| files.name(file)).collect();
     let anonymous_files = files.anonymous_memory().collect();
     let outputs = files.save(&mut description, &mut stores, &outsiders)?;
     check_fired_epoll_entries(&description)?;

@@ -9,7 +9,7 @@ use machine::procfs;
 use machine::reason::ReasonCode;
 use machine::sys::pagemap;
 use migration::travel::image::{Backing, Layout, Vma};
-use migration::travel::layout::{self, InspectedAt};
+use migration::travel::layout::{self, InspectedAt, KEYED_DATA};
 use migration::travel::pages::{guards_in, populated_except};
 
 use super::SaveError;
@@ -23,7 +23,9 @@ pub(super) fn read_layout(
 ) -> Result<(Layout, Vec<FileMapping>, Vec<u64>), SaveError> {
     let listed = procfs::maps_with_flags(pid)?;
     let (layout, obstacles) = layout::from_mappings(pid, listed.clone(), &InspectedAt::Home)?;
-    let obstacles = obstacles.into_iter().filter(|obstacle| obstacle.code != ReasonCode::SharedFile);
+    let obstacles = obstacles
+        .into_iter()
+        .filter(|obstacle| ![ReasonCode::SharedFile, KEYED_DATA].contains(&obstacle.code));
     let mut reasons: Vec<String> = obstacles.map(|obstacle| obstacle.to_string()).collect();
     if listed.iter().any(|(map, _)| map.sysv_segment_id().is_some()) {
         reasons = vec!["it has System V shared memory attached".into()];
@@ -43,7 +45,14 @@ pub(super) fn read_layout(
         let writes = if may_write { Writes::Mapped } else { Writes::Never };
         let file =
             files.add_mapped(Path::new(&link), map, writes).map_err(|error| error.about("it has mapped"))?;
-        mappings.push(FileMapping { start: map.start, file, offset: map.offset, is_shared, may_write });
+        mappings.push(FileMapping {
+            start: map.start,
+            file,
+            offset: map.offset,
+            is_shared,
+            may_write,
+            open_file: None,
+        });
     }
     Ok((layout, mappings, droppable))
 }
@@ -72,8 +81,8 @@ pub(super) fn private_pages(
 /// Returns the layout of a process that stays in place, and the ranges of the pages that it can [release](super::release).
 pub(super) fn releasable_pages(pid: LocalPid) -> Result<(Layout, Vec<(u64, u64)>), SaveError> {
     let (layout, obstacles) = layout::read(pid, &InspectedAt::Home)?;
-    let is_shared = |code| [ReasonCode::SharedFile, ReasonCode::SharedMemory].contains(&code);
-    if let Some(obstacle) = obstacles.iter().find(|obstacle| !is_shared(obstacle.code)) {
+    let is_harmless = |code| [ReasonCode::SharedFile, ReasonCode::SharedMemory, KEYED_DATA].contains(&code);
+    if let Some(obstacle) = obstacles.iter().find(|obstacle| !is_harmless(obstacle.code)) {
         return Err(SaveError::obstacle(obstacle.to_string()));
     }
     let (table, mut ranges) = (open_page_table(pid)?, Vec::new());

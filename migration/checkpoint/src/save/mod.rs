@@ -28,6 +28,7 @@ use serde::{Deserialize, Serialize};
 use crate::content::Progress;
 use crate::link::Link;
 
+mod changed_files;
 mod channels;
 mod credentials;
 mod descriptors;
@@ -42,6 +43,7 @@ mod notifiers;
 mod orphans;
 mod outsiders;
 mod process;
+mod ptracers;
 mod release;
 mod sandbox;
 mod semaphores;

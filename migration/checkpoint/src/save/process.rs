@@ -7,11 +7,12 @@ use std::os::unix::fs::FileExt;
 
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs::{self, RESOURCES, ResourceLimits};
-use machine::sys::ptrace::{self, RESTART_BLOCK, SignalQueue};
+use machine::sys::ptrace::{RESTART_BLOCK, SignalQueue};
 use machine::sys::signal::bit;
 use migration::cpu;
-use migration::leave::capture::{self, InjectionMethod, read_pending_signals};
+use migration::leave::capture::{self, CaptureError, read_pending_signals};
 use migration::leave::freeze::FrozenProcess;
+use migration::leave::home_settings;
 use migration::process::call_site::{RecoveryArea, SYSCALL_OPCODE};
 use migration::process::memory::{open_memory, read_words};
 use migration::process::remote::Injector;
@@ -40,11 +41,11 @@ pub(super) fn capture(
     let inner_tids: Result<HashMap<u32, u32>, _> =
         frozen.threads.iter().map(|thread| inner(thread.task.tid())).collect();
     let inner_tids = inner_tids.map_err(io::Error::from)?;
-    check_no_dispatch(frozen)?;
+    check_no_dispatch(frozen, waiter)?;
     check_stop_points(frozen, &memory)?;
     let mut settings = ProcessSettings { directory, ..read_settings(frozen, &inner_tids)? };
     let area = RecoveryArea::find_unused(frozen)?;
-    let mut image = capture::capture(frozen, layout, InjectionMethod::Recoverable(&area), waiter)?;
+    let (mut image, setting) = capture::capture_for_checkpoint(frozen, layout, &area, waiter)?;
     let sandbox = sandbox::find_obstacle(frozen, &settings.threads, &area, waiter)?;
     let semaphore = semaphores.find_obstacle(frozen, &memory, &area, waiter)?;
     tuning::read(frozen, &image.layout, &mut settings, (&area, waiter))?;
@@ -71,7 +72,9 @@ pub(super) fn capture(
         }
     }
     area.erase()?;
-    if let Some(reason) = sandbox.or(semaphore.as_deref()) {
+    if let Some(reason) =
+        setting.map(|setting| setting.to_string()).or(sandbox.map(str::to_owned)).or(semaphore)
+    {
         return Err(SaveError::obstacle(reason));
     }
     if pending(frozen).iter().any(|set| set & bit(libc::SIGSTOP) != 0) {
@@ -89,11 +92,11 @@ pub(super) fn capture(
 }
 
 /// Checks that an injected call would reach the kernel.
-pub(super) fn check_no_dispatch(frozen: &FrozenProcess) -> Result<(), SaveError> {
-    if frozen.threads.iter().any(|thread| ptrace::has_syscall_dispatch(thread.task.tid())) {
-        return Err(SaveError::obstacle("it intercepts its own system calls (PR_SET_SYSCALL_USER_DISPATCH)"));
+pub(super) fn check_no_dispatch(frozen: &mut FrozenProcess, waiter: &Waiter) -> Result<(), SaveError> {
+    match home_settings::check_no_dispatch(frozen, waiter) {
+        Err(CaptureError::HomeSetting(setting)) => Err(SaveError::obstacle(setting.to_string())),
+        result => Ok(result?),
     }
-    Ok(())
 }
 
 /// Checks that each thread could continue under another kernel.

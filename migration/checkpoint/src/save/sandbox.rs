@@ -9,15 +9,17 @@ use std::os::fd::{AsFd, AsRawFd};
 
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::remote_addr::RemoteAddr;
 use machine::sys::namespaces::{fork_child, wait_child};
-use machine::sys::{Errno, procvm, signal, spawn};
+use machine::sys::{Errno, signal, spawn};
 use machine::user_files::Credentials;
 use migration::leave::freeze::FrozenProcess;
 use migration::process::call_site::RecoveryArea;
 use migration::process::tracee::Waiter;
 use rustix::process::{DumpableBehavior, getegid, geteuid, set_dumpable_behavior};
-use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities, set_thread_res_uid};
+use rustix::thread::{
+    CapabilitySet, CapabilitySets, CoreSchedulingScope, core_scheduling_cookie, set_capabilities,
+    set_thread_res_uid,
+};
 
 use super::SaveError;
 use crate::description::ThreadSettings;
@@ -36,6 +38,9 @@ pub(super) fn find_obstacle(
     if tids().any(|tid| has_other_namespace(frozen.pid, tid)) {
         return Ok(Some(NAMESPACE_REASON));
     }
+    if tids().any(has_own_cookie) {
+        return Ok(Some("it has a cookie for core scheduling (PR_SCHED_CORE)"));
+    }
     let own_label = read_label("self", "current");
     if tids().any(|tid| has_own_label(tid, &own_label)) {
         return Ok(Some(LABEL_REASON));
@@ -43,27 +48,15 @@ pub(super) fn find_obstacle(
     if let Some(reason) = find_domain(frozen, threads, area, waiter)? {
         return Ok(Some(reason));
     }
-    // The call returns 0 without a table, and otherwise EFAULT as an `unsigned int`.
-    let table =
-        frozen.inject_in_leader(area, waiter, |remote| remote.call(libc::SYS_modify_ldt, [0, 0, 8]))?;
-    if table.is_ok_and(|result| result != 0) {
-        return Ok(Some("it has a local descriptor table (modify_ldt)"));
-    }
     Ok(keys::has_own_keys(frozen, area, waiter)?.then_some(KEYS_REASON))
 }
 
-/// Returns whether Yama lets an unrelated process of the user inspect this one. Only its scope 1 makes that visible.
-pub(super) fn admits_any_tracer(pid: LocalPid) -> io::Result<bool> {
-    if procfs::read_small_file("/proc/sys/kernel/yama/ptrace_scope").is_none_or(|scope| scope.trim() != "1") {
-        return Ok(false);
-    }
-    // The kernel checks the permission before it finds that the address is invalid.
-    let is_admitted = || {
-        drop_privileges().is_ok()
-            && procvm::read(pid, RemoteAddr::new(0), &mut [0]) == Err(Errno(libc::EFAULT))
-    };
-    let child = fork_child(|| i32::from(!is_admitted())).map_err(io::Error::other)?;
-    Ok(wait_child(child).map_err(io::Error::other)?.success())
+/// Returns whether a thread has another cookie for core scheduling than a restored one would inherit.
+fn has_own_cookie(tid: LocalPid) -> bool {
+    // The call fails on a machine without core scheduling.
+    let cookie =
+        |tid: LocalPid| core_scheduling_cookie(tid.to_rustix(), CoreSchedulingScope::Thread).unwrap_or(0);
+    cookie(tid) != 0 && cookie(tid) != cookie(LocalPid::own())
 }
 
 /// Checks the namespaces that a single thread can have, and the cgroup namespace. The process's others are compared elsewhere.
@@ -160,7 +153,7 @@ impl Drop for Witness {
     }
 }
 
-fn drop_privileges() -> rustix::io::Result<()> {
+pub(super) fn drop_privileges() -> rustix::io::Result<()> {
     let (uid, none) = (geteuid(), CapabilitySet::empty());
     set_thread_res_uid(uid, uid, uid)?;
     set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })

@@ -1,25 +1,26 @@
 //! Reads the [tuning](crate::description::ProcessTuning) of a frozen process and its threads.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::Errno;
 use machine::sys::scheduling::{self, Attributes};
 use migration::leave::freeze::FrozenProcess;
+use migration::leave::home_settings::is_new_mapping_locked;
 use migration::process::call_site::RecoveryArea;
 use migration::process::memory::{open_memory, read_words};
 use migration::process::remote::Injector;
 use migration::process::scratch;
 use migration::process::tracee::Waiter;
 use migration::travel::image::Layout;
+use migration::travel::protection_keys;
 use rustix::thread::sched_getaffinity;
 
-use super::{SaveError, credentials, sandbox};
+use super::{SaveError, credentials};
 use crate::controls::{self, Control, Query, Row};
-use crate::description::{Mask, MemoryPolicy, ProcessSettings, ProcessTuning, ThreadTuning};
+use crate::description::{Mask, MemoryPolicy, ProcessSettings, ThreadTuning};
 
 /// Adds the tuning to the other settings. The process is left unchanged.
 pub(super) fn read(
@@ -35,7 +36,6 @@ pub(super) fn read(
     process.coredump_filter = read_hexadecimal(format!("/proc/{pid}/coredump_filter")).ok();
     process.groups = Some(credentials::groups(pid)?);
     process.range_names = range_names(pid)?;
-    process.admits_any_tracer = sandbox::admits_any_tracer(pid)?;
     for (thread, saved) in frozen.threads.iter().zip(&mut settings.threads) {
         saved.tuning = read_from_outside(thread.task.tid(), settings.personality)?;
     }
@@ -49,8 +49,9 @@ pub(super) fn read(
             if index == 0 {
                 process.controls = reader.controls(remote, controls::OF_PROCESS)?;
                 process.range_policies = reader.range_policies(remote, pid, layout)?;
-                process.protection_keys = protection_keys(remote)?;
-                process.range_keys = range_keys(pid, &process.protection_keys)?;
+                process.protection_keys = protection_keys::allocated(remote)?;
+                let is_allocated = |(_, key): &(u64, u64)| process.protection_keys.contains(key);
+                process.range_keys = layout.keys.iter().copied().filter(is_allocated).collect();
             }
             Ok(())
         };
@@ -107,32 +108,6 @@ fn range_names(pid: LocalPid) -> io::Result<Vec<(u64, u64, String)>> {
     Ok(named.collect())
 }
 
-fn protection_keys(remote: &mut Injector<'_>) -> Result<BTreeSet<u64>, SaveError> {
-    let mut allocated = BTreeSet::new();
-    for key in ProcessTuning::ALLOCATABLE_KEYS {
-        // The kernel checks the key before it finds that nothing is mapped there.
-        let result = remote.call(libc::SYS_pkey_mprotect, [KERNEL_ADDRESS, 1, 0, key])?;
-        allocated.extend((result == Err(Errno(libc::ENOMEM))).then_some(key));
-    }
-    Ok(allocated)
-}
-
-fn range_keys(pid: LocalPid, allocated: &BTreeSet<u64>) -> io::Result<Vec<(u64, u64)>> {
-    let (mut ranges, mut start) = (Vec::new(), 0);
-    if allocated.is_empty() {
-        return Ok(ranges);
-    }
-    for line in procfs::read_text(format!("/proc/{pid}/smaps"))?.lines() {
-        if let Some(key) = line.strip_prefix("ProtectionKey:") {
-            let key = key.trim().parse().map_err(io::Error::other)?;
-            ranges.extend(allocated.contains(&key).then_some((start, key)));
-        } else if let Some(map) = procfs::parse_map_line(line) {
-            start = map.start;
-        }
-    }
-    Ok(ranges)
-}
-
 fn read_hexadecimal(path: String) -> io::Result<u32> {
     u32::from_str_radix(procfs::read_text(path)?.trim(), 16).map_err(io::Error::other)
 }
@@ -149,15 +124,11 @@ impl Reader {
         for row in rows {
             let value = match row.query {
                 Query::Returned(nr, args) => remote.call(nr, args)?.ok(),
-                Query::Written(option) => match remote.call(libc::SYS_prctl, [option, self.at])? {
+                Query::Written(nr, option) => match remote.call(nr, [option, self.at])? {
                     Ok(_) => Some(self.written_int()?.into()),
                     Err(_) => None,
                 },
-                // The kernel refuses this advice only for locked memory.
-                Query::LockedMapping => {
-                    let advised = remote.call(libc::SYS_madvise, [self.at, 1, libc::MADV_COLD as u64])?;
-                    Some((advised == Err(Errno(libc::EINVAL))).into())
-                }
+                Query::LockedMapping => Some(is_new_mapping_locked(remote, self.at)?.into()),
             };
             changed.extend(value.filter(|value| (row.is_changed)(*value)).map(|value| (row.control, value)));
         }
@@ -213,4 +184,3 @@ impl Reader {
 
 const SCHED_FLAG_UTIL_CLAMP: u64 = 0x60;
 const MPOL_F_ADDR: u64 = 2;
-const KERNEL_ADDRESS: u64 = 0xffff_8000_0000_0000;

@@ -86,7 +86,7 @@ fn are_disjoint(maps: &[MapLine]) -> bool {
     maps.is_sorted_by(|before, after| before.end <= after.start)
 }
 
-/// Returns the mappings of a process, each with its `VmFlags`.
+/// Returns the mappings of a process, each with its `VmFlags`, and with one more flag if it has a [`protection_key`].
 ///
 /// Both come from one entry of `/proc/PID/smaps`. Two reads could not be joined by address: a stack grows in between.
 ///
@@ -98,19 +98,29 @@ pub fn maps_with_flags(pid: impl KernelPid) -> io::Result<Vec<(MapLine, Vec<Stri
 
 pub(crate) fn parse_smaps(text: &str) -> io::Result<Vec<(MapLine, Vec<String>)>> {
     let mut maps: Vec<(MapLine, Vec<String>)> = Vec::new();
-    let mut header = None;
+    let (mut header, mut key_flag) = (None, None);
     for line in text.lines() {
         if let Some(flags) = line.strip_prefix("VmFlags:") {
             let map: MapLine = header.take().ok_or_else(malformed)?;
             // A running program may have merged mappings that were already listed. The later entry is the newer one.
             maps.truncate(maps.partition_point(|(earlier, _)| earlier.end <= map.start));
-            maps.push((map, flags.split_whitespace().map(str::to_owned).collect()));
+            maps.push((map, flags.split_whitespace().map(str::to_owned).chain(key_flag.take()).collect()));
+        } else if let Some(key) = line.strip_prefix("ProtectionKey:").map(str::trim) {
+            key_flag = (key != "0").then(|| format!("{KEY_FLAG_PREFIX}{key}"));
         } else if let Some(map) = parse_map_line(line) {
             header = Some(map);
         }
     }
     Ok(maps)
 }
+
+/// Returns the protection key among the flags from [`maps_with_flags`], unless it is the default one.
+#[must_use]
+pub fn protection_key(flags: &[String]) -> Option<u64> {
+    flags.last()?.strip_prefix(KEY_FLAG_PREFIX)?.parse().ok()
+}
+
+const KEY_FLAG_PREFIX: &str = "key=";
 
 /// Returns whether a process can write to a file through this mapping, now or after `mprotect`.
 ///

@@ -431,14 +431,24 @@ pub fn rseq_area(tid: LocalPid) -> Result<RseqArea, Errno> {
     Ok(area)
 }
 
-/// Returns whether a stopped task has enabled syscall user dispatch. Linux shows that only since 6.4.
-#[must_use]
-pub fn has_syscall_dispatch(tid: LocalPid) -> bool {
+/// Returns whether a stopped task has enabled syscall user dispatch.
+///
+/// # Errors
+/// The errno of ptrace(2); EIO before Linux 6.4.
+pub fn has_syscall_dispatch(tid: LocalPid) -> Result<bool, Errno> {
     const PTRACE_GET_SYSCALL_USER_DISPATCH_CONFIG: u32 = 0x4211;
     // A `struct ptrace_sud_config`, which starts with the mode. The kernel checks its size.
     let mut config = [0_u64; 4];
     let (size, address) = (size_of_val(&config) as u64, (&raw mut config) as u64);
-    ptrace(PTRACE_GET_SYSCALL_USER_DISPATCH_CONFIG, tid, size, address).is_ok() && config[0] != 0
+    ptrace(PTRACE_GET_SYSCALL_USER_DISPATCH_CONFIG, tid, size, address)?;
+    Ok(config[0] != 0)
+}
+
+/// Returns whether a stopped task has the bitmap of ioperm(2), which the kernel frees when no port is left in it.
+#[must_use]
+pub fn has_io_bitmap(tid: LocalPid) -> bool {
+    const NT_386_IOPERM: u64 = 0x201;
+    register_set(tid, NT_386_IOPERM, size_of::<u64>()).is_ok()
 }
 
 /// Returns the head and length of a thread's robust futex list, as passed to `set_robust_list`.

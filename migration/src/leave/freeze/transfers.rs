@@ -5,6 +5,7 @@ use std::io;
 use machine::procfs;
 
 use super::{FrozenProcess, FrozenThread};
+use crate::leave::home_settings::check_no_dispatch;
 use crate::process::call_site::RecoveryArea;
 use crate::process::continuation::ContinuationCode;
 use crate::process::short_count::{ShortCount, repeat_call};
@@ -35,14 +36,15 @@ impl FrozenProcess {
         {
             return Err(io::Error::other("the process has a seccomp filter"));
         }
+        check_no_dispatch(self, waiter).map_err(io::Error::other)?;
         let area = RecoveryArea::find_unused(self)?;
         let code = self.inject_in_leader(&area, waiter, |remote| Ok(ContinuationCode::install(pid, remote)));
         let code = code.map_err(io::Error::other)?;
         area.erase()?;
         let code = code?;
         for (index, registers) in unfinished {
-            let entered =
-                code.enter(registers, TransferProgress { bytes: registers.rax, is_regular_file: false })?;
+            let entered = code
+                .enter(registers, TransferProgress { bytes: registers.rax, ..TransferProgress::default() })?;
             self.threads[index].task.set_registers(&entered).map_err(io::Error::other)?;
         }
         Ok(())

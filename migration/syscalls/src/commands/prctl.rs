@@ -39,9 +39,13 @@ commands! { COMMANDS:
     57         PR_SET_IO_FLUSHER        Home => Anything, Val, sets [ThreadControls];
     58         PR_GET_IO_FLUSHER        Home => Anything, Val, sets [];
     59         PR_SET_SYSCALL_USER_DISPATCH ComesHome(EINVAL), Val, sets [SyscallDispatch];
+    62         PR_SCHED_CORE            ComesHome(EINVAL), Val, sets [CoreScheduling];
     65         PR_SET_MDWE              ComesHome(EINVAL), Val, sets [WriteExecuteDenial];
     66         PR_GET_MDWE              Home => OwnState, Val, sets [];
     67         PR_SET_MEMORY_MERGE      ComesHome(EINVAL), Val, sets [MemoryMerge];
+    77         PR_TIMER_CREATE_RESTORE_IDS ComesHome(EINVAL), Val, sets [TimerIds];
+    78         PR_FUTEX_HASH            ComesHome(EINVAL), Val, sets [FutexHash];
+    79         PR_RSEQ_SLICE_EXTENSION  ComesHome(EINVAL), Val, sets [SliceExtension];
     0x41555856 PR_GET_AUXV              Local, Val, sets [];
     0x53564d41 PR_SET_VMA               Local, Val, sets [MappingNames];
     0x59616d61 PR_SET_PTRACER           Home => Anything, Val, sets [AnyPtracer, NamedPtracer];

@@ -69,9 +69,9 @@ rows! {
     155 pivot_root       Home => Anything, Never, Once, Whole, [Path, Path], sets [RootDirectory];
     156 _sysctl          Refuse(ENOSYS), sets [];
     157 prctl            Special(Prctl) => PerCommand, Never, Once, Whole, [Val, ByCommand, Val, Val, Val],
-            sets [OtherSettings];
+            sets [];
     158 arch_prctl       Special(ArchPrctl),
-            sets [Threads, TileRegisters, ShadowStack, InstructionTraps, OtherSettings];
+            sets [Threads, TileRegisters, ShadowStack, InstructionTraps, TaggedAddresses];
     159 adjtimex         Home => Anything, Never, Once, Whole, [InOut(Bytes(208))], sets [];
     160 setrlimit        Home => OwnState, Never, Once, Whole, [Val, In(Bytes(16))], sets [Limits, CpuLimit];
     161 chroot           Home => Anything, Never, Once, Whole, [Path], sets [RootDirectory];

@@ -42,7 +42,7 @@ rows! {
     328 pwritev2         Home => OwnState, UnlessRegularFile(Partial), Once, WritesAt(3),
             [Fd, IovIn(2), Val, Val, Val, Val],
             sets [OpenFiles, Pipes, UnixSockets, TcpSockets, Terminals, EventDescriptors, DeletedFiles];
-    329 pkey_mprotect    ComesHome(ENOSYS), sets [PrivateMemory, ProtectionKeys];
+    329 pkey_mprotect    ComesHome(ENOSYS), sets [PrivateMemory, KeyedCode, KeyedData];
     330 pkey_alloc       Refuse(ENOSPC), sets [ProtectionKeys];
     331 pkey_free        ComesHome(ENOSYS), sets [ProtectionKeys];
     332 statx            Home => Inspect(ByFlag(2)), Never, Repeatable, Whole, [Fd, Path, Val, Val, Out(Bytes(256))],

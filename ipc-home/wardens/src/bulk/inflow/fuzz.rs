@@ -21,11 +21,8 @@ fn valid() -> Vec<(&'static str, Vec<u8>)> {
     let (packed, unpacked_bytes) = Compressor::default().compress(data, true);
     let (start, end) = (0x1000, 0x5000);
     let vma = Vma { start, end, protection: 3, backing: Backing::Anonymous, advice: Advice::default() };
-    let layout = Layout {
-        vmas: vec![vma],
-        special_vmas: Vec::new(),
-        guards: vec![PageRun { start: 0x3000, pages: 1 }],
-    };
+    let layout =
+        Layout { vmas: vec![vma], guards: vec![PageRun { start: 0x3000, pages: 1 }], ..Layout::default() };
     let plan = LayoutPlan { layout, is_new_program: true, empty_pages: runs.clone(), is_frozen: false };
     let frames = [
         (

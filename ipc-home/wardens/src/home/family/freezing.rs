@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use machine::pid::LocalPid;
 use migration::back::timeouts::{self, TimedCall};
 use migration::leave::freeze::FrozenProcess;
-use migration::leave::{obstacles, write_tracking};
+use migration::leave::{home_settings, obstacles, write_tracking};
 use migration::process::call_site::RecoveryArea;
 use migration::travel::precopy::ROUND_BYTES_MIN;
 use migration::travel::uffd_events::UffdEvents;
@@ -25,9 +25,11 @@ impl Family {
         if let Some(reason) = obstacles::find_before_freeze(pid) {
             return Err(MoveError::Obstacle(reason));
         }
-        let frozen = FrozenProcess::new(pid, &self.waiter)?;
-        let find_area = || RecoveryArea::find_unused(&frozen);
-        let area = self.check_frozen_can_leave(&frozen).and_then(|()| Ok(area.map_or_else(find_area, Ok)?));
+        let mut frozen = FrozenProcess::new(pid, &self.waiter)?;
+        let area = self.check_frozen_can_leave(&frozen).and_then(|()| {
+            home_settings::check_no_dispatch(&mut frozen, &self.waiter)?;
+            Ok(area.map_or_else(|| RecoveryArea::find_unused(&frozen), Ok)?)
+        });
         match area {
             Ok(area) => Ok((frozen, area)),
             Err(reason) => {
