@@ -103,13 +103,15 @@ static void *run_transfer(void *argument)
 {
     struct transfer *it = argument;
     char *data = receives(it) ? it->buffer : pattern;
-    struct iovec parts[4];
-    struct msghdr message = {.msg_iov = parts, .msg_iovlen = 4};
-    long offset = 0;
+    struct iovec parts[32];
+    /* A continuation copies only a few iovecs. */
+    long count = it->bytes == BYTES ? 32 : 4, offset = 0;
+    struct msghdr message = {.msg_iov = parts, .msg_iovlen = count};
 
-    divide(parts, data, it->bytes);
+    for (int i = 0; i < count / 4; i++)
+        divide(parts + 4 * i, data + i * it->bytes / (count / 4), it->bytes / (count / 4));
     if (it->nr == SYS_writev)
-        it->result = checked_call(it->nr, it->own, parts, 4, 0, 0);
+        it->result = checked_call(it->nr, it->own, parts, count, 0, 0);
     else if (it->nr == SYS_sendmsg || it->nr == SYS_recvmsg)
         it->result = checked_call(it->nr, it->own, &message, it->flags, 0, 0);
     else if (it->nr == SYS_sendfile)
@@ -280,6 +282,39 @@ CASE(reset_ends_a_continued_transfer)
         NEED(setsockopt(it.peer, SOL_SOCKET, SO_LINGER, &(struct linger){1, 0}, sizeof(struct linger)) == 0);
         NEED(close(it.peer) == 0 && pthread_join(it.thread, NULL) == 0);
         SHOW(it.result == 300 ? outcome(read(it.own, it.buffer, 1)) : it.result);
+    }
+}
+
+/* The call may end early, but none of its bytes may reach the file that takes its descriptor. */
+CASE(transfers_whose_descriptor_is_reused)
+{
+    struct transfer all[] = {
+        {.nr = SYS_write, .medium = PIPE, .bytes = BYTES},
+        {.nr = SYS_write, .medium = PIPE, .bytes = BYTES},
+        {.nr = SYS_writev, .medium = UNIX, .bytes = BYTES - PAGE},
+        {.nr = SYS_write, .medium = PIPE, .bytes = BYTES},
+        {.nr = SYS_write, .medium = PIPE, .bytes = BYTES},
+    };
+
+    make_pattern();
+    is_ending = 1;
+    station();
+    for (int i = 0; i < 5; i++) {
+        struct transfer *it = &all[i];
+        int file = fileno(tmpfile());
+        long count;
+
+        start(it);
+        advance(it, i % 3 ? 600000 : 1);
+        NEED(i == 1 ? close(it->own) == 0 && fcntl(file, F_DUPFD, it->own) == it->own : dup2(file, it->own) == it->own);
+        /* The family goes to another guest, and then home. */
+        if (i >= 3)
+            station();
+        while ((count = read(it->peer, it->buffer + it->peer_bytes, BYTES - it->peer_bytes)) > 0)
+            it->peer_bytes += count;
+        NEED(pthread_join(it->thread, NULL) == 0 && memcmp(it->buffer, pattern, it->peer_bytes) == 0);
+        SHOW(it->result - it->peer_bytes);
+        SHOW(lseek(file, 0, SEEK_END));
     }
 }
 

@@ -186,7 +186,11 @@ pub fn restore_threads(
 fn continue_transfer(pid: LocalPid, remote: &mut Injector<'_>, thread: &mut ThreadImage) -> io::Result<()> {
     let ThreadImage { registers, transfer, .. } = *thread;
     if transfer.bytes > 0 && registers.rax.cast_signed() == ERESTARTNOINTR {
-        thread.registers = ContinuationCode::install(pid, remote)?.enter(registers, transfer)?;
+        thread.registers = if transfer.has_lost_descriptor {
+            ptrace::Registers { rax: transfer.bytes, orig_rax: ptrace::NO_CALL, ..registers }
+        } else {
+            ContinuationCode::install(pid, remote)?.enter(registers, transfer)?
+        };
     } else if is_receive_without_wait(pid, &registers) {
         thread.registers = repeat_call(registers);
     }

@@ -4,6 +4,11 @@
 //! which transfer the remaining bytes, restore its registers and return the sum to the program. Their state is a frame
 //! on the thread's stack, and their page is ordinary anonymous memory that stays mapped. Such a thread needs no warden,
 //! and migrates like any other.
+//!
+//! The new call has moved no bytes itself, so the kernel restarts it after a handler with `SA_RESTART`, which would have
+//! ended the original. A guest [prevents that](without_restart). At home the restart repeats the `syscall` instruction with
+//! the same registers, so no code can notice it. A tracer cannot give the call another return address either, because
+//! detaching restarts it too. Only a wait in `ppoll` is never restarted, and that is safe only without other threads.
 
 use std::fs::File;
 use std::io;
@@ -13,7 +18,7 @@ use machine::pid::LocalPid;
 use machine::procfs;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::procvm;
-use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, Registers};
+use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS, Registers};
 use rustix::event::PollFlags;
 use syscalls::transfers::{MAX_RW_COUNT, Payload, Transfer};
 
@@ -97,12 +102,24 @@ impl ContinuationCode {
     }
 }
 
-/// The stack frame of [`CODE`]. The first call transfers the rest of the buffer that was cut. If there are further
-/// iovecs, a second call transfers those, so that the program's array is neither changed nor copied.
+/// Returns the registers with which a signal handler ends the call of a thread, if that finishes a transfer and would be
+/// restarted. `read` fills a buffer from the thread's memory, and returns whether it has.
+pub fn without_restart(
+    registers: Registers,
+    read: impl FnOnce(RemoteAddr, &mut [u8]) -> bool,
+) -> Option<Registers> {
+    let (start, mut code) = (registers.rip.wrapping_sub(CALL_OFFSET + SYSCALL_BYTES), [0; CODE.len()]);
+    let is_restarted = registers.rax.cast_signed() == ERESTARTSYS && start.is_multiple_of(PAGE);
+    (is_restarted && read(RemoteAddr::new(start), &mut code) && code == CODE)
+        .then_some(Registers { rax: ERESTARTNOHAND.cast_unsigned(), ..registers })
+}
+
+/// The stack frame of [`CODE`]. The first call transfers the rest of the buffer that was cut, and a few further iovecs. If
+/// there are more, a second call transfers them from the program's array, which must not be changed.
 #[derive(Debug)]
 struct Frame {
     address: u64,
-    /// The state that the code reads, followed by the first call's iovec and the `struct msghdr` of both calls.
+    /// The state that the code reads, followed by the first call's iovecs and the `struct msghdr` of both calls.
     words: Vec<u64>,
     first_call: [u64; 6],
 }
@@ -122,11 +139,17 @@ impl Frame {
         let later_array = buffers.array + (buffers.segments.len() as u64 - later_count) * IOVEC_BYTES;
 
         // Goroutines have little stack to spare, so the frame is no larger than the call needs.
-        let header_words = if transfer.payload == Payload::Message { 2 * MSGHDR_WORDS } else { 0 };
-        let frame_words = STATE_WORDS + 2 + header_words;
+        let total = later.iter().map(|[_, length]| *length).fold(done + length, u64::saturating_add);
+        let has_second_call = total > done + length
+            && done + length < MAX_RW_COUNT
+            && (later.len() > COPIED_IOVECS_MAX || total > MAX_RW_COUNT);
+        let copied = if later.len() <= COPIED_IOVECS_MAX && total <= MAX_RW_COUNT { later } else { &[] };
+        let first_count = 1 + copied.len() as u64;
+        let headers = if transfer.payload == Payload::Message { 1 + usize::from(has_second_call) } else { 0 };
+        let frame_words = STATE_WORDS + 2 * (1 + copied.len()) + headers * MSGHDR_WORDS;
         let address = program.rsp.checked_sub(RED_ZONE_BYTES + 8 * frame_words as u64)? & !15;
         let iovec = address + 8 * STATE_WORDS as u64;
-        let header = |index: u64| iovec + IOVEC_BYTES + index * 8 * MSGHDR_WORDS as u64;
+        let header = |index: u64| iovec + first_count * IOVEC_BYTES + index * 8 * MSGHDR_WORDS as u64;
 
         let (mut first, mut second) = (program.arguments(), program.arguments());
         match transfer.payload {
@@ -134,7 +157,7 @@ impl Frame {
             Payload::Messages => (first[1], first[2]) = (first[1].checked_add(done * MMSGHDR_BYTES)?, length),
             Payload::Length(arg) => first[arg] = length,
             Payload::Iovecs => {
-                (first[1], first[2], second[1], second[2]) = (iovec, 1, later_array, later_count)
+                (first[1], first[2], second[1], second[2]) = (iovec, first_count, later_array, later_count)
             }
             Payload::Message => (first[1], second[1]) = (header(0), header(1)),
         }
@@ -142,14 +165,14 @@ impl Frame {
             first[3] = first[3].checked_add(done)?;
             second[3] = first[3].checked_add(length)?;
         }
-        let has_second_call = later.iter().any(|[_, length]| *length > 0) && done + length < MAX_RW_COUNT;
         let Registers { orig_rax, rsi, rdx, r10, r8, rip, eflags, rsp, .. } = *program;
         let mut words = vec![done, if has_second_call { length } else { 0 }];
         words.extend([orig_rax, second[1], second[2], second[3]]);
         words.extend([rsi, rdx, r10, r8, rip, eflags, rsp]);
         words.extend([start, length]);
+        words.extend(copied.as_flattened());
         // The address and the control messages went with the first bytes.
-        words.extend([0, 0, iovec, 1, 0, 0, 0]);
+        words.extend([0, 0, iovec, first_count, 0, 0, 0]);
         words.extend([0, 0, later_array, later_count, 0, 0, 0]);
         words.truncate(frame_words);
         Some(Frame { address, words, first_call: first })
@@ -195,6 +218,9 @@ const CODE: [u8; 96] = [
 
 /// The offset of the label `call` in [`CODE`].
 const CALL_OFFSET: u64 = 16;
+
+/// A single call holds its file to the end, whereas a second one looks up the descriptor again.
+const COPIED_IOVECS_MAX: usize = 8;
 
 const SYSCALL_BYTES: u64 = 2;
 const STATE_WORDS: usize = 13;

@@ -4,7 +4,7 @@
 pub mod batch;
 pub(crate) mod breakpoints;
 pub mod call_site;
-pub(crate) mod continuation;
+pub mod continuation;
 pub mod deadline;
 pub mod descriptors;
 pub(crate) mod kill_guard;

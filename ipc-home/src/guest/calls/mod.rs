@@ -85,6 +85,7 @@ impl GuestFamily {
             restart_code: ERESTARTNOINTR,
             remaining_timeout: RemainingTimeout::Unchanged,
             transferred: 0,
+            has_lost_descriptor: false,
         };
         if must_restart {
             // Either the thread is being frozen, and the call is reissued wherever the family resumes, or a handler
@@ -97,7 +98,8 @@ impl GuestFamily {
             (call.is_restarted, call.is_outcome_unknown) = (earlier.has_started, earlier.is_outcome_unknown);
             (call.remaining_timeout, call.transferred) = (earlier.remaining_timeout, earlier.transfer.bytes);
             call.file = earlier.transfer.is_regular_file.then_some(FileClass::Regular);
-            call.restart_code = earlier.restart_code;
+            (call.restart_code, call.has_lost_descriptor) =
+                (earlier.restart_code, earlier.transfer.has_lost_descriptor);
         }
         let next = self.dispatch(task, call);
         self.bodies.set_state(tid, next);
@@ -217,7 +219,7 @@ impl GuestFamily {
             return call.keep_waiting(task, CallWait::ComingHome);
         }
         let forwarded = CallWait::Forwarded { scatter, split };
-        if mask.is_none() && must_yield_to_signal(bodies, &call) {
+        if call.is_cut_off() || mask.is_none() && must_yield_to_signal(bodies, &call) {
             if call.is_outcome_unknown {
                 request_call_outcome(bodies, tid);
                 return call.keep_waiting(task, forwarded);

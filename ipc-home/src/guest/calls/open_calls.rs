@@ -113,7 +113,7 @@ fn resolve_call(bodies: &mut Bodies, tid: HomePid, call: InterruptedCall) -> Opt
         return missing.map(OutcomeWait::Page);
     };
     thread.in_flight_call = Some(InFlightCall { scatter, split, started_at: Instant::now() });
-    if call.transfer.is_regular_file && !call.is_outcome_unknown {
+    if call.transfer.is_regular_file && !call.is_outcome_unknown && !call.transfer.has_lost_descriptor {
         bodies.send_call(tid, request, input.into(), CallAttempt::Retry);
     } else {
         request_call_outcome(bodies, tid);

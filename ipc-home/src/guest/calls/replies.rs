@@ -118,7 +118,11 @@ impl GuestFamily {
             return self.forward(task, PendingCall { is_outcome_unknown: false, restart_code, ..call });
         }
         // A failed return has interrupted this piece, or a signal whose handler would natively run after the transfer.
-        if call.transferred > 0 && is_interruption(result) && !must_yield_to_signal(bodies, &call) {
+        if call.transferred > 0
+            && is_interruption(result)
+            && !call.is_cut_off()
+            && !must_yield_to_signal(bodies, &call)
+        {
             return self.forward(task, call);
         }
         let result = self.write_outputs(call.tid, scatter, (call.nr, &call.args), reply)?;
@@ -179,9 +183,9 @@ impl GuestFamily {
     ) -> Result<(), ThreadLost> {
         let thread = self.bodies.thread_mut(tid)?;
         let Some(InFlightCall { scatter, split, .. }) = thread.in_flight_call.take() else { return Ok(()) };
-        let is_regular_file =
-            thread.interrupted_call.take().is_some_and(|call| call.transfer.is_regular_file)
-                || reply.file == FileClass::Regular;
+        let earlier = thread.interrupted_call.take().map(|call| call.transfer).unwrap_or_default();
+        let is_regular_file = earlier.is_regular_file || reply.file == FileClass::Regular;
+        let must_end = earlier.has_lost_descriptor || is_handler_next && !is_regular_file;
         let before = task.registers()?;
         let (nr, args) = (low_u32(before.orig_rax), before.arguments());
         let result = self.write_outputs(tid, &scatter, (nr, &args), reply)?;
@@ -193,7 +197,7 @@ impl GuestFamily {
         };
         let (result, bytes) = match step {
             AfterPiece::Done(result) => (result, 0),
-            AfterPiece::ContinueAt(moved) if is_handler_next && !is_regular_file => (moved.cast_signed(), 0),
+            AfterPiece::ContinueAt(moved) if must_end => (moved.cast_signed(), 0),
             AfterPiece::ContinueAt(moved) => (ERESTARTNOINTR, moved),
         };
         let decoded = &Call::decode(nr, &args, |_, _| None);
@@ -207,7 +211,7 @@ impl GuestFamily {
         };
         let orig_rax = if is_restart(result) { before.orig_rax } else { NO_CALL };
         let after = Registers { rax: result.cast_unsigned(), orig_rax, ..before };
-        let transfer = TransferProgress { bytes, is_regular_file };
+        let transfer = TransferProgress { bytes, is_regular_file, has_lost_descriptor: false };
         let interrupted = InterruptedCall::from_registers(&after, RemainingTimeout::Unchanged, transfer);
         self.bodies.thread_mut(tid)?.interrupted_call =
             interrupted.map(|call| InterruptedCall { is_outcome_unknown: false, ..call });

@@ -9,6 +9,7 @@ mod files;
 pub(crate) mod futex;
 mod home_shared_payloads;
 mod limits;
+mod lost_descriptors;
 mod proc_files;
 mod process_vm;
 mod remap;
@@ -50,6 +51,7 @@ macro_rules! register {
 
 register! {
     empty_polls: empty_polls::EmptyPollHandler,
+    lost_descriptors: lost_descriptors::LostDescriptors,
     home_shared_payloads: home_shared_payloads::HomeSharedPayloads,
     clocks: clocks::CpuClockHandler,
     signal_calls: signal_calls::SignalCallHandler,

@@ -12,6 +12,7 @@ use machine::procfs;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::ptrace::{ResumeMode, SigInfo};
 use machine::sys::{procvm, signal};
+use migration::process::continuation::without_restart;
 use migration::process::tracee::Stopped;
 
 use self::crashes::{Crashes, dumps_core};
@@ -26,6 +27,7 @@ use crate::guest::handlers::FamilyEvent;
 use crate::guest::tasks::bodies::Bodies;
 use crate::guest::tasks::state::{NextState, StopWait, ThreadLost, ThreadState};
 use crate::protocol::FromBody;
+use crate::syscall::marshal::Memory;
 
 /// The signals of a family that have not been delivered yet.
 #[derive(Debug, Default)]
@@ -150,6 +152,12 @@ impl Signals {
     ) -> NextState {
         if dumps_core(&task, number) {
             return self.crashes.on_fatal_signal(bodies, tid, task, number);
+        }
+        let read = |address, code: &mut [u8]| {
+            bodies.memory_of(tid).is_some_and(|view| view.read(address, code).is_ok())
+        };
+        if let Some(registers) = without_restart(task.registers()?, read) {
+            task.set_registers(&registers)?;
         }
         let thread = bodies.thread_mut(tid)?;
         thread.interrupted_at_home = false;

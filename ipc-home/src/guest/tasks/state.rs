@@ -111,6 +111,8 @@ pub(crate) struct PendingCall {
     pub(crate) remaining_timeout: RemainingTimeout,
     /// Bytes transferred so far by a read or write that is sent in pieces.
     pub(crate) transferred: u64,
+    /// Another thread has closed or replaced the call's descriptor.
+    pub(crate) has_lost_descriptor: bool,
 }
 
 impl PendingCall {
@@ -121,6 +123,11 @@ impl PendingCall {
     /// Returns false for a call that a migration has interrupted. Home may have executed that, and must get it again.
     pub(crate) fn is_new(&self) -> bool {
         !self.is_restarted && !self.is_outcome_unknown && self.transferred == 0
+    }
+
+    /// Returns whether the call must end with the bytes that it has transferred, because the rest would reach another file.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.has_lost_descriptor && self.transferred > 0
     }
 
     /// Returns the restart code with which a freeze ends this call. A call that waits for the family to come home would
@@ -146,7 +153,11 @@ impl PendingCall {
             nr: self.nr,
             args: self.args,
             remaining_timeout: RemainingTimeout::Unchanged,
-            transfer: TransferProgress { bytes: self.transferred, is_regular_file },
+            transfer: TransferProgress {
+                bytes: self.transferred,
+                is_regular_file,
+                has_lost_descriptor: self.has_lost_descriptor,
+            },
             has_started: true,
             is_outcome_unknown: is_at_home,
             restart_code: ERESTARTNOINTR,

@@ -63,6 +63,7 @@ mod tests {
             restart_code: machine::sys::ptrace::ERESTARTNOINTR,
             remaining_timeout: RemainingTimeout::default(),
             transferred: 0,
+            has_lost_descriptor: false,
         };
         for (last_ms, is_busy) in [(999, true), (1000, false)] {
             let mut demand = FdCallCounter::default();
