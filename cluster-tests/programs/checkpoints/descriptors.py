@@ -195,6 +195,25 @@ def locks() -> Check:
     end_child(child)
 
 
+def mapped_lock() -> Check:
+    """The first mapping holds its descriptor's lock. The second has an open file of its own, which is read-only."""
+    names, unmap = ("joined", "apart"), []
+    libc.mmap.restype = ctypes.c_void_p
+    files = [data_file(name) for name in names]
+    for source in os.dup(files[0]), os.open("apart", os.O_RDONLY):
+        unmap.append(ctypes.c_void_p(libc.mmap(None, 4, mmap.PROT_READ, mmap.MAP_SHARED, source, None)))
+        os.close(source)
+    for file in files:
+        fcntl.flock(file, fcntl.LOCK_EX)
+    yield
+    for name, file, address in zip(names, files, unmap, strict=True):
+        os.close(file)
+        with open(name) as other:
+            yield outcome(lambda: fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB))
+            libc.munmap(address, 4)
+            yield outcome(lambda: fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB))
+
+
 def tcp_listener(host: str = "127.0.0.1", port: int = 0) -> socket.socket:
     """Returns a listener without SO_REUSEADDR, so that TIME_WAIT would keep a restore from its port."""
     listener = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
@@ -263,6 +282,22 @@ def tcp() -> Check:
     abort(*ends, *later)
 
 
+def tcp_handshake() -> Check:
+    listener, client = socket.socket(socket.AF_INET6), socket.socket(socket.AF_INET6)
+    listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+    client.setsockopt(socket.SOL_TCP, socket.TCP_MAXSEG, 1000)
+    listener.bind(("::", 0))
+    listener.listen()
+    client.connect(("::1", listener.getsockname()[1]))
+    ends = client, listener.accept()[0]
+    client.setsockopt(socket.SOL_TCP, socket.TCP_WINDOW_CLAMP, 20_000)
+    yield
+    keys = (socket.IPPROTO_IPV6, socket.IPV6_V6ONLY), (socket.SOL_TCP, socket.TCP_MAXSEG)
+    yield [end.getsockopt(*key) for end in ends for key in keys]
+    yield client.getsockopt(socket.SOL_TCP, socket.TCP_WINDOW_CLAMP)
+    abort(*ends)
+
+
 def take_terminal(slave: int) -> None:
     os.setsid()
     fcntl.ioctl(slave, termios.TIOCSCTTY, 0)
@@ -292,6 +327,16 @@ def terminals() -> Check:
     yield os.waitpid(child, 0)[1]
 
 
+def many_terminals() -> Check:
+    pairs = [os.openpty() for _ in range(20)]
+    for master, _ in pairs:
+        os.write(master, b"half")
+    yield
+    for master, _ in pairs:
+        os.write(master, b"\n")
+    yield {os.read(slave, 9) for _, slave in pairs}
+
+
 def unused_fifo() -> Check:
     with contextlib.suppress(FileExistsError):
         os.mkfifo("fifo")
@@ -312,6 +357,26 @@ def foreign_listener() -> Check:
     listener = tcp_listener(port=4712)
     yield
     listener.close()
+
+
+def quiet_listener() -> Check:
+    listener = tcp_listener(port=4713)
+    yield
+    yield listener.getsockname()[1]
+
+
+def signed_listener() -> Check:
+    listener = tcp_listener()
+    # A `struct tcp_md5sig`.
+    key = struct.pack("HH4s120xHHi80s", socket.AF_INET, 0, socket.inet_aton("127.0.0.1"), 0, 3, 0, b"key")
+    listener.setsockopt(socket.SOL_TCP, 14, key)
+    yield
+
+
+def shared_port() -> Check:
+    listeners = [socket.create_server(("127.0.0.1", 4714), reuse_port=True) for _ in range(2)]
+    yield
+    yield len(listeners)
 
 
 def foreign_peer() -> Check:
@@ -355,6 +420,14 @@ def lock_of_a_mapping() -> Check:
     file = data_file("mapped")
     fcntl.flock(file, fcntl.LOCK_EX)
     libc.mmap(None, 4, mmap.PROT_READ, mmap.MAP_PRIVATE, file, None)
+    os.close(file)
+    yield
+
+
+def lock_of_a_library() -> Check:
+    file = os.open(shutil.which("sleep") or "", os.O_RDONLY)
+    fcntl.flock(file, fcntl.LOCK_SH)
+    libc.mmap(None, 4, mmap.PROT_READ | mmap.PROT_EXEC, mmap.MAP_PRIVATE, file, None)
     os.close(file)
     yield
 

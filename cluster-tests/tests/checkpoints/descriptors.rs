@@ -11,10 +11,12 @@ use crate::workers::shell::{ONE_CORE, Shell, cluster};
 
 pub(super) fn are_exact_or_refused() {
     let lab = node_with_pause_at();
+    a_killed_helper_loses_no_input(&with_scripts(&lab, "killed"));
     // A refusal takes 2 s of waiting.
     std::thread::scope(|scope| {
         scope.spawn(|| refusals(&with_scripts(&lab, "refusals")));
         scope.spawn(|| a_port_is_lost_to_nobody(&with_scripts(&lab, "port")));
+        scope.spawn(|| a_restore_waits_for_a_closed_connection(&with_scripts(&lab, "closing")));
         real_programs(&with_scripts(&lab, "programs"));
         a_run_includes_its_orphans(&Shell::new(&lab, "orphans"));
     });
@@ -22,6 +24,7 @@ pub(super) fn are_exact_or_refused() {
     locks_of_others(&with_scripts(&lab, "others"));
     a_newer_database_is_left_alone(&with_scripts(&lab, "database"));
     a_released_lock_needs_consent(&with_scripts(&lab, "mutex"));
+    a_copied_database_needs_consent(&Shell::new(&lab, "copied"));
     a_nameless_file_outlives_its_directory(&Shell::new(&lab, "nameless"));
 }
 
@@ -50,8 +53,9 @@ pub(super) fn a_lock_is_kept_until_a_reboot() {
 
 /// The program is restored with its own PIDs, and from a checkpoint of that in a PID namespace.
 fn state_is_native(shell: &Shell<'_>) {
-    // A later child would inherit the ends that `one_shots` closes.
-    let checks = "sockets deleted_files notifiers locks unused_fifo terminals tcp one_shots";
+    // A later child would inherit the descriptors that `mapped_lock` and `one_shots` close.
+    let checks =
+        "sockets deleted_files notifiers locks unused_fifo terminals mapped_lock tcp tcp_handshake one_shots";
     let native = shell.finish(start(shell, checks));
     shell.run("rm stop sockets.pid");
     let original = start(shell, checks);
@@ -70,6 +74,9 @@ fn refusals(shell: &Shell<'_>) {
         (start(shell, "foreign_listener"), "4712: it has a connection to accept"),
         (start(shell, "rebound"), "bound again"),
         (start(shell, "lock_of_a_mapping"), "a lock that none of its descriptors holds"),
+        (start(shell, "lock_of_a_library"), "a lock that none of its descriptors holds"),
+        (start(shell, "signed_listener"), "such as a key of TCP_MD5SIG"),
+        (start(shell, "shared_port"), "SO_REUSEPORT"),
         (start(shell, "lease"), "holds a lease"),
         (start(shell, "foreign_peer"), "to 127.0.0.1:4712: it leaves the tree"),
         (start(shell, "urgent_mark"), "it has urgent data"),
@@ -162,6 +169,46 @@ fn a_port_is_lost_to_nobody(shell: &Shell<'_>) {
     assert_eq!(shell.finish(restored), "b'hello'");
 }
 
+/// `FIN_WAIT2` occupies the port as `TIME_WAIT` does, but its length can be chosen.
+fn a_restore_waits_for_a_closed_connection(shell: &Shell<'_>) {
+    stop(shell, start(shell, "quiet_listener"), "saved");
+    shell.stop();
+    let script = "import os, socket\nit = socket.socket()\nit.bind(('127.0.0.1', 4713))\nit.listen()\n\
+        client, (end, _) = socket.create_connection(it.getsockname()), it.accept()\n\
+        end.setsockopt(socket.SOL_TCP, socket.TCP_LINGER2, 2)\nend.close()\nit.close()\n\
+        os.system('homing restore saved 2>&1')";
+    shell.write("occupy.py", script);
+    assert_eq!(shell.run("python3 occupy.py"), "4713");
+}
+
+/// The helper is killed as soon as it makes an unfinished line readable.
+fn a_killed_helper_loses_no_input(shell: &Shell<'_>) {
+    let original = start(shell, "many_terminals");
+    let pid = original.pid();
+    shell.write("killer.py", KILL_HELPER);
+    let killer = shell.start_as(User::Root, &format!("python3 killer.py {pid}"));
+    shell.pid("killer");
+    wait_until(shell.lab, "the kill", || {
+        let saved = attempt(shell, &format!("homing checkpoint {pid} saved"));
+        String::from_utf8_lossy(&saved.stderr).contains("the helper has failed")
+    });
+    assert_eq!([original, killer].map(|running| shell.finish(running)), [r"{b'half\n'}", ""]);
+}
+
+/// The connection is idle, and so holds no lock.
+fn a_copied_database_needs_consent(shell: &Shell<'_>) {
+    let script = "import os, sqlite3\nit = sqlite3.connect('rows.db', isolation_level=None)\n\
+        it.execute('create table rows (a)')\nos.system('idle reader 1')";
+    shell.write("reader.py", script);
+    let original = shell.start("python3 reader.py");
+    shell.pid("reader");
+    stop(shell, original, "saved");
+    shell.run("sh -ec 'mv rows.db old; cp -p old rows.db'");
+    assert_fails(shell, "homing restore saved", 125, "rows.db (it has another inode now");
+    shell.run("mv old rows.db");
+    shell.finish(restore(shell, "saved"));
+}
+
 /// The daemon has left the process group, unlike the worker.
 fn a_run_includes_its_orphans(shell: &Shell<'_>) {
     shell.write("run", "(idle worker 1 &); (setsid idle daemon 1 >/dev/null 2>&1 &); exec idle first 1");
@@ -242,6 +289,14 @@ fn a_released_lock_needs_consent(shell: &Shell<'_>) {
         125,
         "data (the program's mapping of it may have held a lock",
     );
+
+    // The taker has exited, so the node's PID namespace hides this lock.
+    shell.write("mapper.py", &mapper.replace("fcntl.fcntl(3, fcntl.F_OFD_SETLK, bytes(32))", ""));
+    shell.run("rm mapper.pid");
+    let original = shell.start("sh -c 'exec 3<data; flock 3; exec python3 mapper.py'");
+    shell.pid("mapper");
+    stop(shell, original, "hidden");
+    assert_fails(shell, "homing restore hidden", 125, "data (the program's mapping of it");
 }
 
 /// The directory is gone, as `/run/user/UID` is after a logout.
@@ -269,6 +324,18 @@ fn start(shell: &Shell<'_>, checks: &str) -> RunningProgram {
     shell.pid(checks.split(' ').next().unwrap());
     running
 }
+
+const KILL_HELPER: &str = r#"import contextlib, glob, os, re, select, sys
+paths = map(os.readlink, glob.glob(f"/proc/{sys.argv[1]}/fd/*"))
+slaves = [os.open(path, os.O_NOCTTY) for path in paths if re.match(r"/dev/pts/\d", path)]
+with contextlib.suppress(PermissionError):
+    os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
+print(os.getpid(), file=open("killer.pid", "w"), flush=True)
+tracer = 0
+while not tracer:
+    select.select(slaves, [], [])
+    tracer = int(re.findall(r"TracerPid:\s(\d+)", open(f"/proc/{sys.argv[1]}/status").read())[0])
+os.kill(tracer, 9)"#;
 
 /// `tail -f` follows a log that its shell writes.
 const FOLLOW: &str = r#"exec 3>log

@@ -1,9 +1,11 @@
 //! A restored program has its input, its settings and its interrupted calls as in a native run, or is not restored.
 
+use std::io::Write;
+
 use cluster_tests::lab::{RunningProgram, User};
 
-use super::commands::{restore, stop};
-use super::{assert_fails, attempt, run_as};
+use super::commands::{restore, stop, take_pid};
+use super::{assert_fails, attempt, run_as, suspend_and_kill};
 use crate::workers::observe::{note, proc_file, wait_timeout, wait_until};
 use crate::workers::shell::{ONE_CORE, Shell, cluster, succeeded};
 
@@ -14,6 +16,7 @@ pub(super) fn are_kept() {
     a_restore_grants_no_group_or_priority(&Shell::new(&lab, "privileges"));
     a_pipe_from_outside_needs_its_rest(&Shell::new(&lab, "input"));
     a_signal_ends_a_partial_write(&Shell::new(&lab, "write"));
+    an_event_has_the_warning_of_a_restore(&Shell::new(&lab, "warning"));
     a_listing_continues_in_a_recreated_directory(&Shell::new(&lab, "listing"));
     a_wide_job_that_cannot_migrate_continues(&Shell::new(&lab, "wide"));
 }
@@ -79,7 +82,27 @@ fn a_pipe_from_outside_needs_its_rest(shell: &Shell<'_>) {
     assert!(shell.run("homing checkpoint --show saved").contains("needs --stdin"));
     let native = shell.finish(pipeline);
     assert_fails(shell, "homing restore saved", 125, "add --stdin");
+    assert_fails(shell, "homing restore saved", 125, "unread bytes at the checkpoint");
     assert_eq!(shell.run("sh -c 'seq 2 30000 | homing restore --stdin saved'"), native);
+
+    shell.run("rm stop waiting.pid");
+    let mut original = shell.start("sh sum");
+    original.stdin().unwrap().write_all(b"1\n2\n").unwrap();
+    shell.pid("waiting");
+    stop(shell, original, "whole");
+    shell.stop();
+    assert_fails(shell, "homing restore --stdin whole", 0, "--stdin is ignored");
+}
+
+fn an_event_has_the_warning_of_a_restore(shell: &Shell<'_>) {
+    let id = shell.submit("--cpus 0 -- idle job 1");
+    let pid = shell.pid("job");
+    suspend_and_kill(User::Worker, shell, &id);
+    take_pid(shell, pid);
+    shell.run(&format!("homing resume {id}"));
+    wait_until(shell.lab, "the event", || shell.run("homing events").contains("but it has a PID namespace"));
+    shell.stop();
+    assert_eq!(shell.wait(&id), 0);
 }
 
 fn a_signal_ends_a_partial_write(shell: &Shell<'_>) {
@@ -104,6 +127,14 @@ fn a_signal_ends_a_partial_write(shell: &Shell<'_>) {
     wait_until_blocked();
     stop(shell, original, "saved");
     assert_eq!(interrupt(restore(shell, "saved")), native);
+
+    // A guest ends the call of a process with threads too.
+    let thread = "import threading\nthreading.Thread(target=threading.Event().wait, daemon=True).start()";
+    shell.write("writer.py", &format!("{thread}\n{script}"));
+    shell.run("rm writer.pid");
+    let away = shell.start("homing run -- python3 writer.py");
+    shell.migrate(wait_until_blocked(), "n2");
+    assert_eq!(interrupt(away), native);
 }
 
 fn a_listing_continues_in_a_recreated_directory(shell: &Shell<'_>) {

@@ -47,6 +47,9 @@ pub struct Description {
     /// Format 1 does not record that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_input: bool,
+    /// The bytes that had been written to that input, and that the program had yet to read. They are not saved.
+    #[serde(default, skip_serializing_if = "tuning::is_unset")]
+    pub unread_input_bytes: u64,
     /// The processes. The first is the program, and parents precede their children.
     pub processes: Vec<Process>,
     /// The files that are open, mapped or executed.
@@ -72,7 +75,10 @@ pub struct Description {
     /// The owner and mode of each [used path](Description::used_paths). Format 1 has none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) owners: BTreeMap<SavedPath, Ownership>,
-    /// The mapped files with a lock whose holder is unknown. It may have been one of the tree's mappings.
+    /// The inode number of each of the files. Format 1 has none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) inodes: Vec<u64>,
+    /// The mapped files with a lock that one of the tree's mappings may or may not have held.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) doubtful_locks: Vec<SavedPath>,
 }
@@ -181,6 +187,9 @@ pub(crate) struct FileMapping {
     pub(crate) is_shared: bool,
     /// Whether the process can write to the file through the mapping, now or after `mprotect`.
     pub(crate) may_write: bool,
+    /// The index of the locked open file that it was mapped from. Its locks last until both are gone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) open_file: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -602,6 +611,12 @@ impl Description {
     pub fn missing_groups(&self) -> Option<String> {
         let saved = self.processes.first()?.running()?.settings.tuning.groups.as_ref()?;
         saved.missing_in(&Groups::own().ok().filter(|_| self.origin.uid != 0)?)
+    }
+
+    /// Returns whether the program is known not to read the standard input of its restore.
+    #[must_use]
+    pub fn has_own_input(&self) -> bool {
+        !self.open_files.iter().any(|open| open.object == Object::Stream(0))
     }
 
     pub(crate) fn is_format_1(&self) -> bool {

@@ -20,6 +20,7 @@ pub mod link;
 mod listing;
 mod mounts;
 mod ownership;
+mod probe;
 mod readiness;
 pub mod restore;
 pub mod save;

@@ -7,6 +7,7 @@ use machine::sys::sockopt;
 use rustix::net::{self, AddressFamily, RecvFlags, SocketFlags, SocketType};
 
 use crate::description::SocketOption;
+use crate::probe;
 
 /// The level and the number of an option.
 type Key = (i32, i32);
@@ -38,7 +39,35 @@ pub(crate) fn read_tcp(socket: &OwnedFd, model: &OwnedFd) -> io::Result<Vec<Sock
         // The kernel tunes a size that the program has not set.
         if is_size(*key) { has_fixed_size(socket, key.1) } else { listens || !OF_LISTENERS.contains(key) }
     });
-    differences(socket.as_fd(), model.as_fd(), keys, is_size)
+    let options = differences(socket.as_fd(), model.as_fd(), keys, is_size)?;
+    // A user cannot read such options, but the kernel charges them to the socket.
+    if option_memory(socket) > option_memory(model) {
+        return Err(io::Error::other(
+            "it has an option that cannot be read, such as a key of TCP_MD5SIG or TCP-AO",
+        ));
+    }
+    Ok(options)
+}
+
+fn option_memory(socket: &OwnedFd) -> Option<u32> {
+    Some(u32::from_ne_bytes(*get(socket, SO_MEMINFO)?.as_chunks().0.get(SK_MEMINFO_OPTMEM)?))
+}
+
+/// Returns the options that a connection can get only before its handshake, in which it has announced `segment_bytes`.
+pub(crate) fn read_early(socket: &OwnedFd, segment_bytes: u32) -> Vec<SocketOption> {
+    let is_v6_only = net::sockopt::ipv6_v6only(socket).ok();
+    // A larger size can only be that of the device.
+    let is_limited = (1..=SEGMENT_LIMIT_MAX).contains(&segment_bytes);
+    let options = [
+        is_v6_only.map(|is_set| (libc::SOL_IPV6, libc::IPV6_V6ONLY, is_set.into())),
+        is_limited.then_some((libc::SOL_TCP, libc::TCP_MAXSEG, segment_bytes)),
+    ];
+    let option = |(level, number, value): (i32, i32, u32)| SocketOption {
+        protocol: Some(level),
+        number,
+        value: value.to_ne_bytes().into(),
+    };
+    options.into_iter().flatten().map(option).collect()
 }
 
 fn differences(
@@ -93,12 +122,19 @@ pub(crate) fn has_fixed_size(socket: impl AsFd, number: i32) -> bool {
 /// Copies a socket's unread bytes from the first one on, and leaves its `SO_PEEK_OFF` as it was.
 pub(crate) fn peek(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<usize> {
     let unset = (-1_i32).to_ne_bytes();
-    let offset = get(socket, libc::SO_PEEK_OFF).filter(|offset| *offset != unset);
+    let receive = |buffer: &mut [u8]| Ok(net::recv(socket, buffer, RecvFlags::PEEK | RecvFlags::DONTWAIT)?.0);
+    let Some(offset) = get(socket, libc::SO_PEEK_OFF).filter(|offset| *offset != unset) else {
+        return receive(buffer);
+    };
     let set_offset = |value: &[u8]| sockopt::set(socket.as_fd(), libc::SO_PEEK_OFF, value);
-    offset.iter().try_for_each(|_| set_offset(&unset))?;
-    let peeked = net::recv(socket, buffer, RecvFlags::PEEK | RecvFlags::DONTWAIT);
-    offset.iter().try_for_each(|offset| set_offset(offset))?;
-    Ok(peeked?.0)
+    let bytes = probe::read(|| {
+        set_offset(&unset)?;
+        let peeked: io::Result<usize> = receive(buffer);
+        set_offset(&offset)?;
+        Ok(buffer[..peeked?].to_vec())
+    })?;
+    buffer[..bytes.len()].copy_from_slice(&bytes);
+    Ok(bytes.len())
 }
 
 /// Returns the PID in `SO_PEERCRED`, which is 0 if this process cannot see the peer.
@@ -110,6 +146,10 @@ impl SocketOption {
     /// Returns whether the option makes the kernel record who has sent each byte.
     pub(crate) fn passes_credentials(&self) -> bool {
         [libc::SO_PASSCRED, libc::SO_PASSSEC, SO_PASSPIDFD].contains(&self.number)
+    }
+
+    pub(crate) fn clears_v6_only(&self) -> bool {
+        (self.protocol, self.number) == (Some(libc::SOL_IPV6), libc::IPV6_V6ONLY) && self.value == [0; 4]
     }
 
     fn set(&self, socket: impl AsFd) -> io::Result<()> {
@@ -144,7 +184,9 @@ impl SocketOption {
         let is_set = |timeout: &[u8]| timeout.iter().any(|byte| *byte != 0);
         let is_timeout =
             self.protocol.is_none() && [libc::SO_RCVTIMEO, libc::SO_SNDTIMEO].contains(&self.number);
-        found == self.value || is_timeout && is_set(found) && is_set(&self.value)
+        // The kernel's own tuning can go below the smallest clamp that it accepts.
+        let is_clamp = (self.protocol, self.number) == (Some(libc::SOL_TCP), libc::TCP_WINDOW_CLAMP);
+        found == self.value || (is_timeout || is_clamp) && is_set(found) && is_set(&self.value)
     }
 }
 
@@ -244,12 +286,11 @@ const PROTOCOL_OPTIONS: [(Key, &str); 47] = [
 ];
 
 /// The options that a connection reports as its own state, or that only matter for its handshake.
-const OF_LISTENERS: [Key; 7] = [
+const OF_LISTENERS: [Key; 6] = [
     (libc::SOL_SOCKET, libc::SO_INCOMING_CPU),
     (libc::SOL_IPV6, libc::IPV6_V6ONLY),
     (libc::SOL_TCP, libc::TCP_MAXSEG),
     (libc::SOL_TCP, libc::TCP_DEFER_ACCEPT),
-    (libc::SOL_TCP, libc::TCP_WINDOW_CLAMP),
     (libc::SOL_TCP, libc::TCP_FASTOPEN),
     (libc::SOL_TCP, libc::TCP_FASTOPEN_NO_COOKIE),
 ];
@@ -268,6 +309,11 @@ pub(crate) const IP_LOCAL_PORT_RANGE: i32 = 51;
 pub(crate) const SO_BUF_LOCK: i32 = 72;
 
 const SO_PASSPIDFD: i32 = 76;
+const SO_MEMINFO: i32 = 55;
+const SK_MEMINFO_OPTMEM: usize = 6;
+
+/// The highest value of `TCP_MAXSEG`.
+const SEGMENT_LIMIT_MAX: u32 = 32_767;
 
 /// The size of the longest `IP_OPTIONS`.
 const VALUE_BYTES_MAX: usize = 40;

@@ -4,7 +4,7 @@
 //! until it has all bytes, where they can be peeked at.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use rustix::event::PollFlags;
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, Shutdown, SocketFlags, SocketType, sockopt};
 
-use crate::description::TcpConnection;
+use crate::description::{SocketOption, TcpConnection, TcpEnd};
 use crate::readiness;
 use crate::socket_options::{self, IP_LOCAL_PORT_RANGE};
 
@@ -26,6 +26,8 @@ pub(crate) struct Info {
     unsent_bytes: u32,
     /// The backlog of a listener.
     pub(crate) backlog: u32,
+    /// The largest segment that it has announced, which `TCP_MAXSEG` limits.
+    pub(crate) segment_bytes: u32,
     /// How many of SYN and FIN are acknowledged, once all bytes are. An accepted socket does not count its SYN.
     pub(crate) acknowledged_flags: u64,
 }
@@ -42,6 +44,7 @@ impl Info {
             unacknowledged: word(24),
             backlog: word(28),
             unsent_bytes: word(144),
+            segment_bytes: word(84) + if bytes[5] & HAS_TIMESTAMPS == 0 { 0 } else { TIMESTAMP_BYTES },
             acknowledged_flags: (acknowledged + retransmitted).saturating_sub(sent),
         })
     }
@@ -66,16 +69,17 @@ pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// Connects two addresses of this machine, and returns the client's socket first. Port 0 is any.
+/// Creates a connection between two addresses of this machine, and returns the client's socket first. Port 0 is any.
 ///
 /// Both keep `SO_REUSEADDR` until they are [filled](fill), so that further connections and a listener can share their ports.
-pub(crate) fn connect([from, to]: [SocketAddr; 2]) -> io::Result<[OwnedFd; 2]> {
+pub(crate) fn connect(saved: &TcpConnection, [from, to]: [SocketAddr; 2]) -> io::Result<[OwnedFd; 2]> {
     let (listener, client) = (new_socket(to)?, new_socket(from)?);
-    for socket in [&listener, &client] {
+    for (socket, end) in [&client, &listener].into_iter().zip(&saved.ends) {
+        socket_options::apply(socket, &end.early_options)?;
         sockopt::set_socket_reuseaddr(socket, true)?;
     }
-    net::bind(&listener, &to)?;
-    bind_client(&client, from)?;
+    net::bind(&listener, &address_to_bind(&saved.ends[1], to))?;
+    bind_client(&client, address_to_bind(&saved.ends[0], from))?;
     net::listen(&listener, libc::SOMAXCONN)?;
     let ip = match (from, to.ip().to_canonical()) {
         (SocketAddr::V6(_), IpAddr::V4(ip)) => ip.to_ipv6_mapped().into(),
@@ -96,6 +100,10 @@ pub(crate) fn connect([from, to]: [SocketAddr; 2]) -> io::Result<[OwnedFd; 2]> {
         reset(client);
         return Err(Errno::ADDRINUSE.into());
     }
+    if own.ip() != from.ip() {
+        reset(client);
+        return Err(Errno::ADDRNOTAVAIL.into());
+    }
     // Only the fallback of `bind_client` has set these.
     for option in [BIND_ADDRESS_NO_PORT, LOCAL_PORT_RANGE] {
         let _ = set_at(client.as_fd(), option, &[0; 4]);
@@ -113,6 +121,13 @@ pub(crate) fn connect([from, to]: [SocketAddr; 2]) -> io::Result<[OwnedFd; 2]> {
         }
     }
     Err(io::ErrorKind::TimedOut.into())
+}
+
+/// Binding one IPv6 address sets `IPV6_V6ONLY`, so an end without that has got its address from the handshake.
+fn address_to_bind(end: &TcpEnd, address: SocketAddr) -> SocketAddr {
+    let is_wildcard =
+        canonical(address).is_ipv6() && end.early_options.iter().any(SocketOption::clears_v6_only);
+    if is_wildcard { SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), address.port()) } else { address }
 }
 
 /// `connect` gives one port to any number of connections with different peers, which `bind` cannot join. Since Linux 6.3
@@ -205,6 +220,10 @@ const LOCAL_PORT_RANGE: (i32, i32) = (libc::SOL_IP, IP_LOCAL_PORT_RANGE);
 
 /// The size of a `struct tcp_info` up to `tcpi_bytes_retrans`; see linux/tcp.h.
 const INFO_BYTES: usize = 216;
+
+/// `TCPI_OPT_TIMESTAMPS`, and the bytes that `tcpi_advmss` leaves for them.
+const HAS_TIMESTAMPS: u8 = 1;
+const TIMESTAMP_BYTES: u32 = 12;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -7,7 +7,7 @@ use machine::sys::terminal::{self, Attributes};
 use rustix::event::PollFlags;
 use rustix::pty::{self, OpenptFlags};
 
-use crate::readiness;
+use crate::{probe, readiness};
 
 /// The two sides of a pseudo-terminal, which no process uses meanwhile.
 #[derive(Debug)]
@@ -55,9 +55,11 @@ impl Pty {
 
     /// Returns the bytes that the master has yet to read, and leaves them unread.
     pub(crate) fn copy_output(&self) -> io::Result<Vec<u8>> {
-        let output = read_available(&self.master)?;
-        self.put_output(&output)?;
-        Ok(output)
+        probe::read(|| {
+            let output = read_available(&self.master)?;
+            self.put_output(&output)?;
+            Ok(output)
+        })
     }
 
     /// Lets the master read exactly these bytes, whose newlines have been translated already.
@@ -75,9 +77,11 @@ impl Pty {
             Flags::Local.set(attributes, 0);
             attributes[CHARACTERS_OFFSET + libc::VMIN] = 1;
         };
-        let line = self.with_attributes(raw, || read_available(&self.slave))?;
-        self.put_unfinished_line(&line)?;
-        Ok(line)
+        probe::read(|| {
+            let line = self.with_attributes(raw, || read_available(&self.slave))?;
+            self.put_unfinished_line(&line)?;
+            Ok(line)
+        })
     }
 
     /// Types these bytes without an echo. Each is quoted, so that none ends or edits the line.

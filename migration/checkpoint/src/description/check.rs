@@ -49,6 +49,10 @@ impl Description {
             && settings.timers.iter().all(|timer| timer.id <= TIMER_ID_MAX)
             && is_file(*executable)
             && mappings.iter().all(|mapping| is_file(mapping.file))
+            && mappings
+                .iter()
+                .flat_map(|mapping| mapping.open_file)
+                .all(|index| index < self.open_files.len())
             && descriptors.is_sorted_by(|one, next| one.number < next.number)
             && descriptors.iter().all(|descriptor| descriptor.open_file < self.open_files.len())
     }

@@ -34,6 +34,9 @@ pub(crate) struct TcpEnd {
     pub(crate) is_shut_for_reading: bool,
     /// This is also set for an end that is closed, to which no descriptor refers.
     pub(crate) is_shut_for_writing: bool,
+    /// The options that must be set before the handshake.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) early_options: Vec<SocketOption>,
     pub(crate) options: Vec<SocketOption>,
 }
 
@@ -77,6 +80,7 @@ impl TcpEnd {
             unread: Vec::new(),
             is_shut_for_reading: false,
             is_shut_for_writing: true,
+            early_options: Vec::new(),
             options: Vec::new(),
         }
     }

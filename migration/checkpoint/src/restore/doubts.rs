@@ -57,8 +57,10 @@ pub(super) enum Obstacle {
     Recreated,
     #[error("the program held its lock; another may have taken that since, and changed what it protects")]
     Unlocked,
-    #[error("the program's mapping of it may have held a lock, which it cannot take again")]
+    #[error("the program's mapping of it may have held a lock, which can now end sooner or later")]
     LockOfMapping,
+    #[error("it has another inode now; SQLite refuses to write to such a database")]
+    OtherInode,
 }
 
 impl From<Obstacle> for io::Error {
@@ -100,6 +102,7 @@ pub(super) fn check(
         Some(Obstacle::Hidden),
         Some(Obstacle::Unlocked),
         Some(Obstacle::LockOfMapping),
+        Some(Obstacle::OtherInode),
     ]) {
         let word = |name: &[u8]| format!("{:08x}", XxHash3_64::oneshot_with_seed(boot ^ class, name) >> 32);
         let is_reported = |word: &String| earlier.contains(&word.as_str());

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt};
 
 use machine::pid::HomePid;
 use machine::sys::Errno;
@@ -16,7 +17,7 @@ use rustix::fs::{FlockOperation, OFlags, flock};
 use super::RestoreError;
 use super::files::{FileState, file_error};
 use super::process::EmptyProcess;
-use crate::description::{Description, Lock, LockKind, SavedFile};
+use crate::description::{Description, Lock, LockKind, SavedFile, SavedPath};
 
 /// Fails if another program has changed a locked file, or holds a lock of the tree. This must precede the creation of any
 /// file: an old journal beside a database that has changed since would corrupt it.
@@ -46,6 +47,26 @@ pub(super) fn check_unused(tree: &Description) -> Result<(), RestoreError> {
         }
     }
     Ok(())
+}
+
+/// Iterates over the locked files and open databases that have other inodes now. A program may compare those with the ones
+/// that it has opened, as SQLite does before it writes. That holds no lock between two transactions.
+pub(super) fn with_other_inodes(tree: &Description) -> impl Iterator<Item = &SavedPath> {
+    let locked: BTreeSet<usize> = tree.locks().map(|(file, _)| file).collect();
+    let is_database = |found: &PathFd| {
+        let mut start = [0; SQLITE_MAGIC.len()];
+        let read = found
+            .reopen(OFlags::RDONLY | OFlags::NONBLOCK)
+            .and_then(|file| file.read_exact_at(&mut start, 0));
+        read.is_ok() && start == *SQLITE_MAGIC
+    };
+    tree.files.iter().zip(&tree.inodes).enumerate().filter_map(move |(index, (file, inode))| {
+        let is_locked = locked.contains(&index);
+        (file.is_needed() && (is_locked || file.is_output())).then_some(())?;
+        let found = PathFd::locate(file.path.as_path()).ok()?;
+        let is_another = found.metadata().is_file() && found.metadata().ino() != *inode;
+        (is_another && (is_locked || is_database(&found))).then_some(&file.path)
+    })
 }
 
 /// Lets the process `pid` take its locks through descriptor `fd`. It must not close any descriptor of that file afterwards.
@@ -88,7 +109,7 @@ impl Lock {
     }
 
     /// Returns whether another program is known to hold a lock that excludes this one.
-    fn is_contested(&self, file: &File) -> bool {
+    pub(crate) fn is_contested(&self, file: &File) -> bool {
         if self.kind == LockKind::Flock {
             // There is no other way to ask. Closing the file releases the lock.
             let operation = if self.is_exclusive {
@@ -103,3 +124,5 @@ impl Lock {
         fcntl(file, FcntlArg::F_OFD_GETLK(&mut range)).is_ok() && i32::from(range.l_type) != libc::F_UNLCK
     }
 }
+
+const SQLITE_MAGIC: &[u8; 16] = b"SQLite format 3\0";

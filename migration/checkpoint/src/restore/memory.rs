@@ -10,6 +10,7 @@ use migration::vdso;
 
 use super::RestoreError;
 use super::files::Files;
+use super::open_files::MappedOpenFiles;
 use super::process::EmptyProcess;
 use super::tuning::Tuner;
 use crate::description::{FileMapping, RunningProcess};
@@ -19,7 +20,7 @@ pub(super) fn map(
     process: &mut EmptyProcess<'_>,
     saved: &RunningProcess,
     old_vdso: &vdso::Image,
-    files: &Files<'_>,
+    (files, mapped): (&Files<'_>, &mut MappedOpenFiles<'_>),
     tuner: &mut Tuner,
 ) -> Result<u64, RestoreError> {
     let (layout, restorer, mut batch) = (&saved.image.layout, &mut process.leader, SyscallBatch::default());
@@ -34,12 +35,12 @@ pub(super) fn map(
     let own_vdso = vdso::place_for_good(restorer, maps, layout, old_vdso)?;
     tuner.allocate_keys(restorer, &saved.settings.tuning)?;
 
-    let mut by_file: BTreeMap<(usize, bool), Vec<(&Vma, &FileMapping)>> = BTreeMap::new();
+    let mut by_file: BTreeMap<_, Vec<(&Vma, &FileMapping)>> = BTreeMap::new();
     let mut with_files = HashSet::new();
     for mapping in &saved.mappings {
         if let Ok(index) = layout.vmas.binary_search_by_key(&mapping.start, |vma| vma.start) {
             by_file
-                .entry((mapping.file, mapping.may_write))
+                .entry((mapping.file, mapping.may_write, mapping.open_file))
                 .or_default()
                 .push((&layout.vmas[index], mapping));
             with_files.insert(mapping.start);
@@ -61,8 +62,11 @@ pub(super) fn map(
         map_anonymous(&mut batch, vma);
     }
     batch.run(&mut restorer.remote)?;
-    for ((file, may_write), mappings) in by_file {
-        let fd = process.receive(files.open_for_mapping(file, may_write)?)?;
+    for ((file, may_write, open_file), mappings) in by_file {
+        let fd = match open_file {
+            Some(index) => process.receive(mapped.get(index, files)?)?,
+            None => process.receive(files.open_for_mapping(file, may_write)?)?,
+        };
         let mut batch = SyscallBatch::default();
         for (vma, FileMapping { offset, is_shared, .. }) in mappings {
             let sharing = if *is_shared { libc::MAP_SHARED } else { libc::MAP_PRIVATE };

@@ -27,7 +27,7 @@ use crate::mounts::HiddenFiles;
 use crate::skeleton::{Plan, Skeleton};
 use doubts::Obstacle;
 use files::Files;
-use open_files::OpenFiles;
+use open_files::{MappedOpenFiles, OpenFiles};
 use process::EmptyProcess;
 use tuning::{Tuner, with_group_of};
 
@@ -186,6 +186,8 @@ impl<'a> Restorer<'a> {
         let locked = files.iter().flat_map(|_| tree.locked_files());
         lacking.extend(locked.map(|path| (path.clone(), Obstacle::Unlocked)));
         lacking.extend(tree.doubtful_locks.iter().map(|path| (path.clone(), Obstacle::LockOfMapping)));
+        let copied = files.iter().flat_map(|_| locks::with_other_inodes(tree));
+        lacking.extend(copied.map(|path| (path.clone(), Obstacle::OtherInode)));
         doubts::check(lacking, guessed, |lacking| temporary::copy_deleted(tree, lacking))?;
         temporary::claim(tree);
         Ok(Restorer { checkpoint, files: files? })
@@ -209,6 +211,7 @@ impl<'a> Restorer<'a> {
         files.copy_executables(&executables, &mut stores)?;
         let (sender, skeleton) = request_skeleton(link, &plan, &executables, &files)?;
         let (mut processes, mut marked, mut tuner) = (Vec::new(), Vec::new(), Tuner::default());
+        let mut mapped = MappedOpenFiles::new(tree);
         for (index, (saved, pid)) in tree.processes.iter().zip(&skeleton.pids).enumerate() {
             let pid = LocalPid::new(*pid);
             let mut process = EmptyProcess::seize(pid, plan.reserved_region, &sender, &waiter)?;
@@ -218,7 +221,8 @@ impl<'a> Restorer<'a> {
             match &saved.life {
                 Life::Zombie(status) => process.exit_with(*status)?,
                 Life::Running(running) => {
-                    let vdso = memory::map(&mut process, running, &tree.vdso, &files, &mut tuner)?;
+                    let vdso =
+                        memory::map(&mut process, running, &tree.vdso, (&files, &mut mapped), &mut tuner)?;
                     marked.extend((!settings::has_own_lock_limit(&running.settings)).then_some(pid));
                     stores.insert(AreaOwner::Process(index), Store::Process(pid, process.memory()?));
                     processes.push((process, running, saved.position, vdso));
@@ -230,7 +234,7 @@ impl<'a> Restorer<'a> {
             LocalPid::new(*skeleton.pids.first().ok_or(io::Error::from(io::ErrorKind::InvalidData))?);
         let by_id = processes.iter_mut().map(|(process, _, position, _)| (position.pid, process)).collect();
         let mut open_files =
-            OpenFiles::open(tree, &files, streams, (program, skeleton.taken_id.is_some()), by_id)?;
+            OpenFiles::open(tree, (&files, mapped), streams, (program, skeleton.taken_id.is_some()), by_id)?;
         tuner.lost.extend((!open_files.keeps_terminal_names).then_some("the name of a pseudo-terminal"));
         let mut threads = Vec::new();
         for (mut process, running, position, vdso) in processes {
@@ -253,6 +257,17 @@ impl<'a> Restorer<'a> {
 }
 
 impl Restored<'_> {
+    /// Returns how the tree differs from the saved one, if it does.
+    #[must_use]
+    pub fn warning(&self) -> Option<String> {
+        let isolated = self
+            .taken_id
+            .map(|id| format!("it has a PID namespace and cannot migrate, because PID {id} is in use"));
+        let lost = (!self.lost_settings.is_empty())
+            .then(|| format!("it has lost these settings: {}", self.lost_settings.join(", ")));
+        isolated.into_iter().chain(lost).reduce(|first, second| format!("{first}; {second}"))
+    }
+
     /// Puts the run's mark on the processes, truncates the outputs that have grown, and lets the tree continue.
     ///
     /// # Errors

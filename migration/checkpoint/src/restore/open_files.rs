@@ -1,6 +1,7 @@
 //! Creates the open file descriptions of a tree, and installs them in its processes.
 
-use std::collections::HashSet;
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -38,11 +39,35 @@ pub(super) struct OpenFiles<'a> {
     pub(super) keeps_terminal_names: bool,
 }
 
+/// The locked open files that mappings hold too. They are opened first, because memory precedes the descriptors.
+#[derive(Debug)]
+pub(super) struct MappedOpenFiles<'a> {
+    tree: &'a Description,
+    opened: HashMap<usize, File>,
+}
+
+impl<'a> MappedOpenFiles<'a> {
+    pub(super) fn new(tree: &'a Description) -> MappedOpenFiles<'a> {
+        MappedOpenFiles { tree, opened: HashMap::new() }
+    }
+
+    /// Returns the open file with this index.
+    pub(super) fn get(&mut self, index: usize, files: &Files<'_>) -> Result<&File, RestoreError> {
+        let OpenFile { flags, object: Object::File { file, .. }, .. } = self.tree.open_files[index] else {
+            return Err(io::Error::from(io::ErrorKind::InvalidData).into());
+        };
+        Ok(match self.opened.entry(index) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(files.open(file, flags)?),
+        })
+    }
+}
+
 impl<'a> OpenFiles<'a> {
     /// Opens all of them for the tree of `program`, which has a mount namespace of its own if it `is_isolated`.
     pub(super) fn open(
         tree: &'a Description,
-        files: &Files<'_>,
+        (files, mut mapped): (&Files<'_>, MappedOpenFiles<'_>),
         streams: [BorrowedFd<'_>; 3],
         (program, is_isolated): (LocalPid, bool),
         mut processes: Processes<'_, '_>,
@@ -80,7 +105,7 @@ impl<'a> OpenFiles<'a> {
                             open_with_flags(&reached.proc_fd_path(), *flags)
                                 .map_err(file_error("open", path))?
                         } else {
-                            files.open(file, *flags)?
+                            mapped.opened.remove(&index).map_or_else(|| files.open(file, *flags), Ok)?
                         };
                         if offset != 0 {
                             let offset = match saved.kind {

@@ -16,7 +16,8 @@ use crate::{socket_options, tcp};
 /// Returns the two ends, still without content and options.
 pub(super) fn connect(saved: &TcpConnection) -> Result<[OwnedFd; 2], RestoreError> {
     let addresses = saved.ends.each_ref().map(|end| end.address);
-    when_free(&addresses.map(|address| address.port()), || tcp::connect(addresses)).map_err(error_of(saved))
+    when_free(&addresses.map(|address| address.port()), || tcp::connect(saved, addresses))
+        .map_err(error_of(saved))
 }
 
 /// Gives a connection its unread bytes and its options, once all listeners listen.

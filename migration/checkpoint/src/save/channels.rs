@@ -29,7 +29,7 @@ use crate::description::{
     Description, EpollEntry, Object, Pipe, SavedPath, SocketEnd, SocketOption, SocketPair, Terminal,
 };
 use crate::ownership::group_of;
-use crate::{readiness, socket_options};
+use crate::{probe, readiness, socket_options};
 
 /// The pipes and sockets that have been saved so far.
 #[derive(Debug)]
@@ -284,7 +284,10 @@ pub(super) fn save_event(opened: &Opened, outsiders: &Outsiders) -> Result<Objec
         .ok_or_else(|| opened.obstacle("whose count is too high"))?;
     let is_semaphore = match opened.info.value("eventfd-semaphore") {
         Some(flag) => flag != "0",
-        None => probe_semaphore(duplicate(opened)?.into(), count)?,
+        None => {
+            let event = duplicate(opened)?.into();
+            probe::ask(|| probe_semaphore(event, count))?
+        }
     };
     Ok(Object::Event { count, is_semaphore })
 }

@@ -169,8 +169,13 @@ impl<'a> DescriptorTables<'a> {
             {
                 *object = Ok(Object::Stream(number));
                 // The user of a terminal sees what the program asks for, so another terminal can take its place.
-                description.needs_input |=
-                    number == 0 && opened.reads() && !opened.metadata.file_type().is_char_device();
+                let kind = opened.metadata.file_type();
+                let is_input = number == 0 && opened.reads() && !kind.is_char_device();
+                description.needs_input |= is_input;
+                if is_input && (kind.is_fifo() || kind.is_socket()) {
+                    let unread = rustix::io::ioctl_fionread(channels::duplicate(opened)?);
+                    description.unread_input_bytes = unread.unwrap_or(0);
+                }
             }
         }
         for (opened, object) in self.opened.iter().zip(objects) {

@@ -54,6 +54,19 @@ struct Entry {
     is_code: bool,
 }
 
+/// A file that the tree maps.
+#[derive(Debug)]
+pub(super) struct MappedFile<'a> {
+    pub(super) index: usize,
+    pub(super) path: &'a Path,
+    /// Opened with `O_PATH`.
+    pub(super) handle: &'a File,
+    /// Whether it is root's, and the programs of all users may map it.
+    pub(super) is_system_file: bool,
+    /// Whether the user may be able to open it for writing.
+    pub(super) may_be_written: bool,
+}
+
 impl<'a> FileTable<'a> {
     pub(super) fn new(root: &'a PathFd) -> FileTable<'a> {
         FileTable { root, owners: BTreeMap::new(), entries: Vec::new(), index_by_inode: HashMap::new() }
@@ -143,12 +156,21 @@ impl<'a> FileTable<'a> {
         Ok(index)
     }
 
-    /// Iterates over the mapped files that are neither code nor the system's, each with its index and path.
-    pub(super) fn mapped_data(&self) -> impl Iterator<Item = (MappedInode, (usize, &Path))> {
+    /// Iterates over the mapped files that have a path.
+    pub(super) fn mapped(&self) -> impl Iterator<Item = (MappedInode, MappedFile<'_>)> {
         self.entries.iter().enumerate().filter_map(|(index, entry)| {
-            let is_data = !entry.is_code && (entry.metadata.uid() != 0 || is_own(&entry.metadata));
-            Some((entry.mapped.filter(|_| is_data)?, (index, entry.path.as_deref()?)))
+            let Entry { handle, metadata, is_code, .. } = entry;
+            let is_system_file = metadata.uid() == 0 && (*is_code || !is_own(metadata));
+            let may_be_written = is_own(metadata) || metadata.mode() & 0o022 != 0;
+            let path = entry.path.as_deref()?;
+            Some((entry.mapped?, MappedFile { index, path, handle, is_system_file, may_be_written }))
         })
+    }
+
+    /// Returns the name of the file with this index.
+    pub(super) fn name(&self, index: usize) -> SavedPath {
+        let entry = &self.entries[index];
+        entry.path.as_ref().unwrap_or(&entry.link_text).clone().into()
     }
 
     /// Iterates over the indices of the anonymous shared memory that the tree can write. Unlike a memfd or a deleted file,
@@ -220,6 +242,7 @@ impl<'a> FileTable<'a> {
                 outputs.extend(file.filter(|_| *writes != Writes::Never));
                 FileKind::Regular { fingerprint, writes: *writes }
             };
+            description.inodes.push(metadata.ino());
             description.files.push(SavedFile { path: shown.into(), kind, attributes });
         }
         Ok(outputs)
@@ -288,7 +311,7 @@ fn can_create_near(root: &PathFd, path: &Path) -> bool {
         .any(|directory| accessat(CWD, directory.proc_fd_path(), access, AtFlags::EACCESS).is_ok())
 }
 
-fn is_on_network(file: &File) -> bool {
+pub(super) fn is_on_network(file: &File) -> bool {
     machine::file_system::FileSystem::of_file(file).is_network()
 }
 

@@ -85,7 +85,7 @@ pub(super) fn inspect(
         DescriptorTables::read(&live, order, &outsiders)?.save(&mut files, &mut description)?;
     for (index, (&Member { pid, .. }, position)) in tree.members.iter().zip(positions).enumerate() {
         let life = match tree.frozen.get_mut(&pid) {
-            None => Life::Zombie(i32::try_from(procfs::stat_field(pid, EXIT_CODE_FIELD)?).unwrap_or(0)),
+            None => Life::Zombie(zombie_status(pid).map_err(|error| error.in_process(pid))?),
             Some(frozen) => {
                 let mut capture = || {
                     let (layout, mappings, droppable) = memory::read_layout(pid, &mut files)?;
@@ -120,6 +120,15 @@ pub(super) fn inspect(
     check_disarmed_timers(tree, &description)?;
     let history = History::of(&live, description.origin.started_unix_ms);
     Ok(Inspection { description, stores, history, outputs, anonymous_files })
+}
+
+fn zombie_status(pid: LocalPid) -> Result<i32, SaveError> {
+    let status = i32::try_from(procfs::stat_field(pid, EXIT_CODE_FIELD)?).unwrap_or(0);
+    // Only another dump could set that flag again.
+    if libc::WIFSIGNALED(status) && libc::WCOREDUMP(status) {
+        return Err(SaveError::obstacle("it has dumped core, and its parent has not waited for it yet"));
+    }
+    Ok(status)
 }
 
 fn describe_surroundings(order: &Order, live: &[LocalPid], uid: u32) -> Result<Description, SaveError> {

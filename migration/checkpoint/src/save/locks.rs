@@ -1,16 +1,21 @@
 //! Saves the file locks of a tree. Killing the tree releases them, so none may be of interest to another process.
 
 use std::collections::{BTreeSet, HashMap};
+use std::fs::{self, File};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs::{self, FdInfo};
+use machine::sys::{lease, pidfd};
 
 use super::SaveError;
 use super::descriptors::Opened;
-use super::files::FileTable;
+use super::files::{FileTable, MappedFile, is_on_network};
 use super::outsiders::{MappedInode, Outsiders};
-use super::tree::inner_id;
-use crate::description::{Description, Lock, LockKind, Object, SavedPath};
+use super::tree::{FrozenTree, inner_id};
+use crate::description::{Description, FileMapping, Life, Lock, LockKind, Object, OpenFile};
+use crate::probe;
 
 /// A line of `/proc/locks`; see proc_locks(5).
 struct LockLine<'a> {
@@ -80,22 +85,84 @@ pub(super) fn check(opened: &Opened, object: &Object, outsiders: &Outsiders) -> 
     })
 }
 
+/// Records for each mapping the locked open file that it may have been mapped from. Returns the files for which that is
+/// a guess: the kernel shows only whether an open file is the only one of its file.
+pub(super) fn join_mappings(
+    tree: &FrozenTree,
+    saved: &mut Description,
+) -> Result<BTreeSet<usize>, SaveError> {
+    let mut locked: HashMap<usize, Vec<(usize, LocalPid, u32)>> = HashMap::new();
+    for (member, process) in tree.members.iter().zip(&saved.processes) {
+        for descriptor in process.running().iter().flat_map(|running| &running.descriptors) {
+            let OpenFile { object, locks, .. } = &saved.open_files[descriptor.open_file];
+            if let Object::File { file, .. } = object
+                && locks.iter().any(|lock| !matches!(lock.kind, LockKind::Process(_)))
+            {
+                locked.entry(*file).or_default().push((descriptor.open_file, member.pid, descriptor.number));
+            }
+        }
+    }
+    let mut joined = HashMap::new();
+    for (member, process) in tree.members.iter().zip(&mut saved.processes) {
+        let Life::Running(running) = &mut process.life else { continue };
+        for mapping in &mut running.mappings {
+            let candidates = locked.get(&mapping.file).into_iter().flatten();
+            let found = candidates
+                .filter(|(index, ..)| could_be_mapped_from(mapping, saved.open_files[*index].flags))
+                .min_by_key(|(_, pid, _)| *pid != member.pid);
+            mapping.open_file = found.map(|(index, ..)| *index);
+            joined.extend(found.map(|&(index, pid, fd)| (index, (mapping.file, pid, fd))));
+        }
+    }
+    let mut guessed = BTreeSet::new();
+    for (index, (file, pid, fd)) in joined {
+        let own = pidfd::duplicate_fd(pid, fd.cast_signed())?;
+        // The probe would reset the owner and the signal.
+        if saved.open_files[index].signal.is_some()
+            || !probe::ask(|| Ok(lease::is_only_open_file(own.as_fd())))?
+        {
+            guessed.insert(file);
+        }
+    }
+    Ok(guessed)
+}
+
+fn could_be_mapped_from(mapping: &FileMapping, flags: i32) -> bool {
+    match flags & libc::O_ACCMODE {
+        libc::O_RDONLY => !mapping.may_write,
+        libc::O_RDWR => mapping.may_write || !mapping.is_shared,
+        _ => false,
+    }
+}
+
 /// Checks that no lock is held by a mapping whose descriptor is closed. Only `/proc/locks` shows those, and not always
 /// with a holder. Returns the files that have such a lock.
 pub(super) fn check_locks_of_mappings(
     files: &FileTable<'_>,
     tree: &Description,
     members: &[LocalPid],
-) -> Result<Vec<SavedPath>, SaveError> {
-    let mapped: HashMap<_, _> = files.mapped_data().collect();
+) -> Result<BTreeSet<usize>, SaveError> {
     // Reading that file takes a grace period of RCU, and delays every lock on the machine.
+    let mapped: HashMap<_, _> = files
+        .mapped()
+        .filter(|(_, file)| !file.is_system_file || file.is_locked(&[LockKind::Flock, LockKind::OpenFile]))
+        .collect();
     if mapped.is_empty() {
-        return Ok(Vec::new());
+        return Ok(BTreeSet::new());
     }
+    // In a PID namespace, it omits a lock of flock(2) whose taker has exited.
+    let hides_locks = fs::metadata("/proc/self/ns/pid")?.ino() != INITIAL_PID_NAMESPACE;
+    let has_flock =
+        |file: &&MappedFile<'_>| hides_locks && !file.is_system_file && file.is_locked(&[LockKind::Flock]);
+    let mut hidden: HashMap<usize, _> =
+        mapped.values().filter(has_flock).map(|file| (file.index, file)).collect();
     let mut known: HashMap<(usize, &str, u64), usize> = HashMap::new();
     for (file, lock) in tree.locks() {
         let kind = match lock.kind {
-            LockKind::Flock => "FLOCK",
+            LockKind::Flock => {
+                hidden.remove(&file);
+                "FLOCK"
+            }
             LockKind::OpenFile => "OFDLCK",
             LockKind::Process(_) => continue,
         };
@@ -103,25 +170,46 @@ pub(super) fn check_locks_of_mappings(
     }
     let mut doubtful = BTreeSet::new();
     for lock in procfs::read_text("/proc/locks")?.lines().filter_map(LockLine::parse) {
-        let Some((file, path)) = mapped.get(&lock.inode) else { continue };
+        let Some(file) = mapped.get(&lock.inode) else { continue };
+        if lock.kind == "FLOCK" {
+            hidden.remove(&file.index);
+        }
         // A user who can only read the file must not be able to prevent a checkpoint.
         let is_obstacle = match (lock.kind, lock.pid.map(LocalPid::new)) {
             ("FLOCK", Some(taker)) if members.contains(&taker) => true,
             ("FLOCK", Some(taker)) if !procfs::has_exited(taker) => continue,
             ("FLOCK", _) => false,
-            ("OFDLCK", _) => lock.is_exclusive,
+            ("OFDLCK", _) => lock.is_exclusive && (file.may_be_written || !file.is_system_file),
             _ => continue,
         };
-        match known.get_mut(&(*file, lock.kind, lock.start)) {
+        match known.get_mut(&(file.index, lock.kind, lock.start)) {
             Some(count) if *count > 0 => *count -= 1,
             _ if is_obstacle => {
-                let path = path.display();
+                let path = file.path.display();
                 return Err(SaveError::obstacle(format!(
                     "it maps {path}, which has a lock that none of its descriptors holds"
                 )));
             }
-            _ => _ = doubtful.insert(SavedPath::from(path.to_path_buf())),
+            // Any user could hold all jobs by locking a library.
+            _ if file.is_system_file => {}
+            _ => _ = doubtful.insert(file.index),
         }
     }
-    Ok(doubtful.into_iter().collect())
+    // The first answer may have come from another helper's question.
+    doubtful.extend(hidden.into_values().filter(has_flock).map(|file| file.index));
+    Ok(doubtful)
 }
+
+impl MappedFile<'_> {
+    /// Returns whether any process is known to have a lock of one of these kinds on the file. A file server is not asked.
+    fn is_locked(&self, kinds: &[LockKind]) -> bool {
+        let open =
+            || File::options().read(true).custom_flags(libc::O_NONBLOCK).open(procfs::fd_path(self.handle));
+        let whole = |kind: &LockKind| Lock { kind: *kind, is_exclusive: true, start: 0, length: 0 };
+        !is_on_network(self.handle)
+            && open().is_ok_and(|file| kinds.iter().any(|kind| whole(kind).is_contested(&file)))
+    }
+}
+
+/// The inode number of the PID namespace that shows all processes (the kernel's `PROC_PID_INIT_INO`).
+const INITIAL_PID_NAMESPACE: u64 = 0xefff_fffc;

@@ -1,6 +1,6 @@
 //! Saves TCP listeners, and the connections whose other end is in the tree or closed.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -21,7 +21,7 @@ use super::outsiders::Outsiders;
 use super::tree::FrozenTree;
 use crate::description::{Description, Object, TcpConnection, TcpEnd, TcpListener};
 use crate::tcp::{self, Info, canonical, local_address, peer_address};
-use crate::{readiness, socket_options};
+use crate::{probe, readiness, socket_options};
 
 /// The TCP sockets of a tree.
 #[derive(Debug)]
@@ -32,6 +32,7 @@ pub(super) struct TcpSockets<'a> {
     by_addresses: Option<HashMap<[SocketAddr; 2], &'a Opened>>,
     /// Both ends of a connection get the same result, so that a restore never replaces only one with a standard stream.
     results: HashMap<(u64, u64), Result<Object, String>>,
+    listening_at: HashSet<SocketAddr>,
     /// How long the frozen tree waits for the unsent bytes of a connection.
     delivery_timeout: Duration,
     pub(super) connections: Vec<TcpConnection>,
@@ -57,6 +58,7 @@ impl<'a> TcpSockets<'a> {
             outsiders,
             by_addresses: None,
             results: HashMap::new(),
+            listening_at: HashSet::new(),
             delivery_timeout: DELIVERY_TIMEOUT,
             connections: Vec::new(),
         }
@@ -84,9 +86,14 @@ impl<'a> TcpSockets<'a> {
         saved.map_err(|why| opened.obstacle(format_args!("a TCP connection from {address} to {peer}: {why}")))
     }
 
-    fn save_listener(&self, opened: &Opened, own: &OwnedFd, address: SocketAddr) -> io::Result<Object> {
+    fn save_listener(&mut self, opened: &Opened, own: &OwnedFd, address: SocketAddr) -> io::Result<Object> {
         self.check_socket(opened, own, address)?;
         require(readiness::current(own, PollFlags::IN).is_empty(), "it has a connection to accept")?;
+        // Nothing shows whether a program chooses among them.
+        require(
+            self.listening_at.insert(address),
+            "it shares its port with another listener (SO_REUSEPORT)",
+        )?;
         let model = tcp::new_socket(address)?;
         let options = socket_options::read_tcp(own, &model)?;
         let mut any_port = address;
@@ -126,7 +133,8 @@ impl<'a> TcpSockets<'a> {
             self.check_socket(end.opened, &end.own, end.addresses[0])?;
         }
         for (sender, receiver) in far.iter().flat_map(|far| [(&near, far), (far, &near)]) {
-            if !tcp::deliver(&sender.own, &receiver.own, self.delivery_timeout)? {
+            let deliver = || tcp::deliver(&sender.own, &receiver.own, self.delivery_timeout);
+            if !Info::of(&sender.own)?.has_delivered_all() && !probe::ask(deliver)? {
                 // This try has failed, so the tree need not stay frozen for the other connections.
                 self.delivery_timeout = Duration::ZERO;
                 return Err(io::Error::other("it has more unsent bytes than its receiver's buffer can take"));
@@ -212,13 +220,14 @@ fn read_end(End { opened, own, addresses: [address, peer] }: &End<'_>) -> io::Re
         unread,
         is_shut_for_reading: events.contains(PollFlags::RDHUP) && state != CLOSE_WAIT,
         is_shut_for_writing: state == FIN_WAIT2,
+        early_options: socket_options::read_early(own, Info::of(own)?.segment_bytes),
         options: Vec::new(),
     })
 }
 
 /// Restores a connection on other ports, which shows that its user can. Adds the options in which the originals differ.
 fn rehearse(saved: &mut TcpConnection, originals: [Option<&End<'_>>; 2]) -> io::Result<()> {
-    let models = tcp::connect(saved.ends.each_ref().map(|end| SocketAddr::new(end.address.ip(), 0)))?;
+    let models = tcp::connect(saved, saved.ends.each_ref().map(|end| SocketAddr::new(end.address.ip(), 0)))?;
     let rehearsed = tcp::fill(saved, &models).and_then(|()| {
         for ((end, original), model) in saved.ends.iter_mut().zip(originals).zip(&models) {
             if let Some(original) = original {

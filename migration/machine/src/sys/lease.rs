@@ -79,6 +79,13 @@ fn probe(file: BorrowedFd<'_>) -> Result<bool, Errno> {
     }
 }
 
+/// Returns whether this is known to be the only open file description of its file, also among those that mappings hold. A
+/// write lease is taken for an instant, so the caller must block SIGIO. That also resets `F_SETOWN` and `F_SETSIG`.
+#[must_use]
+pub fn is_only_open_file(file: BorrowedFd<'_>) -> bool {
+    set_lease(file, libc::F_WRLCK).map(|()| release(file)).is_ok()
+}
+
 /// Releases the file lease, if there is one.
 pub fn release(file: BorrowedFd<'_>) {
     let _ = set_lease(file, libc::F_UNLCK);

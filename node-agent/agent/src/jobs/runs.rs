@@ -31,15 +31,18 @@ impl Jobs {
         let is_from_earlier_agent =
             || procfs::process_age(started.start_ticks).is_some_and(|age| age > agent_started_at.elapsed());
         let was_frozen = self.kept.on_running(task);
-        let entry = (!is_over && is_first && (was_frozen || is_new && !is_from_earlier_agent())).then(|| {
+        let warning = started.restore_warning.as_ref().filter(|_| is_new);
+        let is_reported = warning.is_some() || !is_over && is_first;
+        let entry = (is_reported && (was_frozen || is_new && !is_from_earlier_agent())).then(|| {
             let (home, pid) = (&self.me.name, started.pid);
             let subject = EventSubject::process(home, pid).with_kind(EventKind::JobStarted { job: job.id });
             (
-                EventLevel::Info,
+                if warning.is_some() { EventLevel::Warning } else { EventLevel::Info },
                 subject.with_user(Some(job.owner.uid)),
                 format!(
-                    "job {label} {} as {home}/{pid}",
-                    if started.is_resumed || was_frozen { "continues" } else { "runs" }
+                    "job {label} {} as {home}/{pid}{}",
+                    if started.is_resumed || was_frozen { "continues" } else { "runs" },
+                    warning.map(|warning| format!(", but {warning}")).unwrap_or_default()
                 ),
             )
         });

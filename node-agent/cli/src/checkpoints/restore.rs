@@ -32,6 +32,7 @@ use crate::args::{CommonArgs, RestoreArgs};
 use crate::new_file::open_regular;
 use crate::output::warn;
 use crate::progress::ProgressBar;
+use crate::table::format_count;
 use crate::{request_agent, run_verb};
 
 /// Restores the program and waits for it. Returns its exit code, or dies of its signal.
@@ -61,6 +62,9 @@ pub(crate) fn restore_program(common: &CommonArgs, args: &RestoreArgs) -> Result
     let guessed = if args.ignore_missing { GuessedFiles::Omit } else { GuessedFiles::Refuse };
     let restorer = Restorer::new(&checkpoint, grown, (DeletedFiles::Named, guessed))
         .map_err(|error| error.to_failure(&what))?;
+    if args.stdin {
+        warn_of_input(common, tree);
+    }
     let program = start(common, restorer, origin, &link, &what)
         .inspect_err(|_| keeper::abandon(&link))
         .map_err(not_started)?;
@@ -74,8 +78,10 @@ fn check_surroundings(tree: &Description, args: &RestoreArgs, what: &str) -> Res
         |why: String, advice: &str| Err(Failure::new(ExitCode::NotStarted, what, why).with_advice(advice));
     if tree.needs_input && !args.stdin {
         return refuse(
-            "the program's standard input was a pipe or another stream from outside, whose rest is not saved"
-                .into(),
+            format!(
+                "the program's standard input was a pipe or another stream from outside, whose rest is not saved{}",
+                describe_unread(tree).map(|unread| format!("; {unread}")).unwrap_or_default()
+            ),
             "add --stdin, and give this command the input that the program has yet to read; </dev/null if it reads none",
         );
     }
@@ -86,6 +92,23 @@ fn check_surroundings(tree: &Description, args: &RestoreArgs, what: &str) -> Res
         ),
         _ => Ok(()),
     }
+}
+
+/// Warns if `--stdin` has no effect, or if its input must repeat bytes that the old writer had written.
+fn warn_of_input(common: &CommonArgs, tree: &Description) {
+    if tree.has_own_input() {
+        let why = "the program's standard input was a file, or a pipe whose whole rest is in the checkpoint";
+        warn(common, &Failure::new(ExitCode::Done, "--stdin is ignored", why));
+    } else if let Some(why) = describe_unread(tree) {
+        let what = "the input must start with the first byte that the program has not read";
+        warn(common, &Failure::new(ExitCode::Done, what, why));
+    }
+}
+
+fn describe_unread(tree: &Description) -> Option<String> {
+    let bytes = tree.unread_input_bytes;
+    (bytes > 0)
+        .then(|| format!("the stream held {} at the checkpoint", format_count(bytes, "unread byte", "s")))
 }
 
 /// Checks that the user can trust a file, and keeps other commands from restoring it while this one runs.

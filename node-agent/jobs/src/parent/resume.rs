@@ -116,7 +116,7 @@ impl Resumption<'_> {
         self.record.clear_suspended(self.lock).map_err(|error| lost(&error.to_string()))?;
         restorer.send(RUN_MESSAGE, None).map_err(|errno| lost(&errno.to_string()))?;
         tokio::select! {
-            reply = receive_success(&restorer) => reply.map(|()| program).map_err(|failure| lost(&failure.reason)),
+            reply = receive_success(&restorer) => reply.map(|_| program).map_err(|failure| lost(&failure.reason)),
             _ = self.interruption(signals) => Err(lost("that was interrupted")),
         }
     }
@@ -179,7 +179,7 @@ impl Resumption<'_> {
             Ok(fds::send(parent.as_fd(), message.as_bytes(), None)?)
         })?;
         drop(to_restorer);
-        receive_success(&restorer).await.map_err(ResumeError::Failed)?;
+        let restore_warning = receive_success(&restorer).await.map_err(ResumeError::Failed)?;
         let pid =
             builder.receive().await.and_then(|(bytes, _)| bytes.try_into().ok()).map(u32::from_ne_bytes);
         // Only then is the program this process's child.
@@ -188,6 +188,7 @@ impl Resumption<'_> {
         let program = program.ok_or_else(|| io::Error::other("the restored program has been killed"))?;
         let started = StartedProcess {
             is_resumed: true,
+            restore_warning,
             ..StartedProcess::below(self.parent, &program, owner.uid, self.cgroup)
         };
         Ok((
@@ -240,10 +241,15 @@ impl SavedFiles {
     }
 }
 
-async fn receive_success(restorer: &Link) -> Result<(), RestoreFailure> {
+/// Returns the warning that comes with a success, if any.
+async fn receive_success(restorer: &Link) -> Result<Option<String>, RestoreFailure> {
     match restorer.receive_from_user().await {
-        Some(message) if message == SUCCESS_MESSAGE.as_bytes() => Ok(()),
-        Some(reason) => Err(RestoreFailure::decode(&String::from_utf8_lossy(&reason))),
+        Some(message) => {
+            let message = String::from_utf8_lossy(&message);
+            let warning =
+                message.strip_prefix(SUCCESS_MESSAGE).ok_or_else(|| RestoreFailure::decode(&message))?;
+            Ok((!warning.is_empty()).then(|| warning.to_owned()))
+        }
         None => Err(RestoreFailure::new("the process that restores it has been killed")),
     }
 }
@@ -265,7 +271,8 @@ fn run_restorer(
     let restored = restorer.restore(builder, [null.as_fd(), out.as_fd(), err.as_fd()], |_| {})?;
     let mark = procfs::parent_and_start(restored.program)
         .map(|(_, ticks)| RunMark::new(restored.program.get(), ticks));
-    fds::send(parent.as_fd(), SUCCESS_MESSAGE.as_bytes(), None).map_err(io::Error::from)?;
+    let report = SUCCESS_MESSAGE.to_owned() + &restored.warning().unwrap_or_default();
+    fds::send(parent.as_fd(), report.as_bytes(), None).map_err(io::Error::from)?;
     let mut message = [0; RUN_MESSAGE.len()];
     fds::receive(parent.as_fd(), &mut message).map_err(io::Error::from)?;
     if message == RUN_MESSAGE {
@@ -275,8 +282,8 @@ fn run_restorer(
     }
 }
 
-/// The restorer's report that the tree is complete, and later that it runs. Any other message is an error.
-const SUCCESS_MESSAGE: &str = "\0";
+/// Starts the restorer's report that the tree is complete, and later that it runs. A warning may follow. Any other message is an error.
+const SUCCESS_MESSAGE: &str = "\0\0";
 
 /// Follows the receipt in the restorer's message for [`RestoreError::GuessedFiles`]. No path contains it.
 const RECEIPT_END: char = '\0';

@@ -37,6 +37,9 @@ pub struct StartedProcess {
     /// Whether the program has been restored from a checkpoint.
     #[serde(default)]
     pub is_resumed: bool,
+    /// How the restored program differs from the saved one, if it does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore_warning: Option<String>,
 }
 
 impl StartedProcess {
@@ -54,6 +57,7 @@ impl StartedProcess {
             can_be_suspended: false,
             can_be_kept: false,
             is_resumed: false,
+            restore_warning: None,
         }
     }
 
