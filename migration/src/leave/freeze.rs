@@ -39,6 +39,9 @@ pub enum FreezeError {
         "process {0} waits in recvmsg with MSG_WAITALL and a control buffer, which a stop could cut short; try again when the message has arrived"
     )]
     InUninterruptibleReceive(LocalPid),
+    /// The process has crashed, and a stop would truncate its core file.
+    #[error("process {0} is writing its core file")]
+    DumpsCore(LocalPid),
     /// The stop has interrupted a transfer, and the code that would finish it cannot be installed.
     #[error("a transfer of process {0} was interrupted and returns a short count")]
     ShortCount(LocalPid, #[source] io::Error),
@@ -91,6 +94,9 @@ impl FrozenProcess {
         let waits = Waits::read(pid);
         if waits.must_not_be_stopped() {
             return Err(FreezeError::InUninterruptibleReceive(pid));
+        }
+        if is_dumping_core(pid) {
+            return Err(FreezeError::DumpsCore(pid));
         }
         let mut frozen = FrozenProcess { pid, threads: Vec::new(), blocked_calls: waits };
         let mut stopped = frozen.stop_all_threads(waiter);
@@ -198,7 +204,11 @@ impl FrozenProcess {
             }
             // Attach without options. Otherwise a process or thread created before the stop would be traced too, and
             // never detached.
-            match seize_with_retries(pid, tid).and_then(|task| task.interrupt().map(|()| task)) {
+            let interrupt = |task: Running| {
+                // The dump may have begun since the first check. From now on the leader stops before one.
+                if tid == pid && is_dumping_core(pid) { Ok(task) } else { task.interrupt().map(|()| task) }
+            };
+            match seize_with_retries(pid, tid).and_then(interrupt) {
                 Ok(task) => seized.push(task),
                 Err(TraceError::Died(_)) => {}
                 // EPERM: the kernel does not attach to a thread that is exiting.
@@ -243,6 +253,10 @@ fn has_more_threads(pid: LocalPid, stopped_count: usize) -> bool {
     let more = usize::try_from(count).unwrap_or(usize::MAX).saturating_sub(stopped_count);
     let ended = || procfs::threads(pid).unwrap_or_default().into_iter().filter(|tid| has_exited(pid, *tid));
     more > 0 && more > ended().count()
+}
+
+fn is_dumping_core(pid: LocalPid) -> bool {
+    procfs::status_value(&pid.to_string(), "CoreDumping").is_ok_and(|value| value == "1")
 }
 
 /// Returns whether a thread is a zombie or no longer exists.
