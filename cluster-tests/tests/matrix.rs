@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use crate::checkpoints::commands::wait_until_restored;
 use crate::generated::{NATIVE_RUNS, RARE_OPERATIONS};
 use crate::transparency::cases::{GROUPS, SEPARATE};
-use crate::workers::observe::{homing_output, wait_timeout, wait_until};
+use crate::workers::observe::{homing_output, proc_file, wait_timeout, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster, succeeded};
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
@@ -54,12 +54,16 @@ fn check(subjects: &[Subject], tries_max: usize, minimum: impl Fn(Interruption) 
     lab.node(1).install(&generated(directory.path()).unwrap(), "/tmp/generated").unwrap();
     let (mut faults, mut counts) = (Vec::new(), BTreeMap::<(usize, Outcome), usize>::new());
     for (column, interruption) in Interruption::ALL.into_iter().enumerate() {
-        for subject in subjects {
+        let can_run = |subject: &&Subject| {
+            interruption != Interruption::Checkpoint || !CASES_OF_CPU_TIME.contains(&&*subject.name())
+        };
+        for subject in subjects.iter().filter(can_run) {
             let (mut tries, mut outcome) = (0..tries_max, Outcome::Refused);
             // A loss ends a run.
             while outcome != Outcome::Done && !tries.is_empty() {
                 let mut run = Run::start(&lab, *subject, interruption, tries.start);
-                let mut outcomes = tries.by_ref().map(|_| run.interrupt(&mut rng));
+                let mut outcomes =
+                    tries.by_ref().map(|number| run.interrupt(number >= UNHELD_TRIES, &mut rng));
                 outcome = outcomes.find(|outcome| *outcome != Outcome::Refused).unwrap_or(outcome);
                 let fault =
                     run.finish().map(|fault| format!("{interruption:?} of {}: {fault}", subject.name()));
@@ -93,25 +97,27 @@ impl Subject {
     }
 
     /// Returns the commands of one round. They end with the program's status, and it writes its PID to `subject.pid`.
-    /// It waits `pause_s` for each line of input.
-    fn round(self, pause_s: f64) -> String {
+    /// It waits a moment for each line of input, and then for as long as the file `hold` exists.
+    fn round(self) -> String {
+        let pause = "sleep 0.1 && while [ -e hold ]; do sleep 0.02; done";
         let program = |line: &str| format!("sh -c 'echo $$ >subject.pid; exec {line}'");
         match self {
             // Each line lets a case pass one of its pause points.
             Subject::Case(name) => {
-                format!(
-                    "while sleep {pause_s}; do echo; done | {}",
-                    program(&format!("/tmp/transparency {name}"))
-                )
+                format!("while {pause}; do echo; done | {}", program(&format!("/tmp/transparency {name}")))
             }
             Subject::Generated(seed) => {
                 let line = format!("/tmp/generated {seed} 1 ground {} >/dev/null", RARE_OPERATIONS.join(","));
                 let run = program(&line);
                 format!(
-                    "mkdir ground; (sleep {pause_s}; echo home) | {run}; code=$?; cat ground/record; rm -rf ground; (exit $code)"
+                    "mkdir ground; ({pause}; echo home) | {run}; code=$?; cat ground/record; rm -rf ground; (exit $code)"
                 )
             }
         }
+    }
+
+    fn file(self) -> &'static str {
+        if matches!(self, Subject::Case(_)) { "/tmp/transparency" } else { "/tmp/generated" }
     }
 
     fn native_rounds(self) -> usize {
@@ -153,13 +159,10 @@ impl<'a> Run<'a> {
     /// Returns once the native rounds are over.
     fn start(lab: &'a Lab, subject: Subject, interruption: Interruption, number: usize) -> Run<'a> {
         let shell = Shell::on_disk(lab, &format!("{}-{interruption:?}-{number}", subject.name()));
-        // Unlike a save, a move must meet the process before it exits.
-        let pause_s =
-            if matches!(interruption, Interruption::Migration | Interruption::Recovery) { 0.3 } else { 0.1 };
         let script = format!(
             "exec </dev/null >/dev/null 2>&1; n=0\n\
              until [ -e stop ]; do ({}) >>new.$n 2>&1; echo status $? >>new.$n; mv new.$n round.$n; n=$((n + 1)); done\n",
-            subject.round(pause_s)
+            subject.round()
         );
         shell.write("rounds", &script);
         let began = Instant::now();
@@ -173,8 +176,29 @@ impl<'a> Run<'a> {
         Run { shell, subject, interruption, job, command, round_time }
     }
 
-    fn interrupt(&mut self, rng: &mut Rng) -> Outcome {
+    /// A command can take longer to start than the rest of a round. With `holds`, the program waits for it at its next pause point.
+    fn interrupt(&mut self, holds: bool, rng: &mut Rng) -> Outcome {
         thread::sleep(self.round_time.mul_f64(rng.fraction()));
+        if holds {
+            self.shell.write("hold", "");
+            wait_until(self.shell.lab, "the program", || self.is_alive());
+        }
+        let outcome = self.interrupt_now(rng);
+        self.release();
+        outcome
+    }
+
+    fn is_alive(&self) -> bool {
+        let state = |pid| proc_file(self.shell.lab, pid, "status");
+        let status = self.shell.read("subject.pid").trim().parse().map(state).unwrap_or_default();
+        !status.is_empty() && !status.contains("zombie")
+    }
+
+    fn release(&self) {
+        self.shell.run("rm -f hold");
+    }
+
+    fn interrupt_now(&mut self, rng: &mut Rng) -> Outcome {
         let (pid, job) = (self.shell.read("subject.pid").trim().to_owned(), self.job.clone());
         let script = self.command.as_ref().map_or(0, RunningProgram::pid);
         let verb = match self.interruption {
@@ -194,14 +218,21 @@ impl<'a> Run<'a> {
             );
             return Outcome::Refused;
         }
+        let mut has_met_program = true;
         match self.interruption {
             Interruption::Migration => {
+                self.release();
                 thread::sleep(self.round_time.mul_f64(rng.fraction() / 2.0));
                 // It may have exited, or have come home by itself.
                 self.homing(&format!("move {pid} home"));
             }
-            Interruption::Suspension => _ = succeeded(&self.homing(&format!("resume {job}"))),
+            Interruption::Suspension => {
+                has_met_program = self.is_alive();
+                succeeded(&self.homing(&format!("resume {job}")));
+            }
             Interruption::Checkpoint => {
+                has_met_program =
+                    self.shell.run("homing checkpoint --show saved").contains(self.subject.file());
                 // A lock needs the consent.
                 let restoring = self.shell.start("homing restore --ignore-missing saved");
                 self.command = Some(wait_until_restored(&self.shell, restoring));
@@ -211,12 +242,13 @@ impl<'a> Run<'a> {
                 return self.lose_guest(&pid);
             }
         }
-        Outcome::Done
+        if has_met_program { Outcome::Done } else { Outcome::Refused }
     }
 
     fn lose_guest(&self, pid: &str) -> Outcome {
         let lab = self.shell.lab;
         lab.node(2).guest_wardens().into_iter().for_each(kill);
+        self.release();
         wait_until(lab, "the round's end", || {
             !self.shell.read("subject.pid").starts_with(&format!("{pid}\n"))
         });
@@ -291,11 +323,16 @@ const NOTICED: &[Noticed] = &[
     ),
     // The resource usage of a child that has exited starts from zero, like CPU time.
     ("peak_memory_of_children", &[Interruption::Checkpoint], ">= MEMORY_MIB"),
+    ("core_of", &[Interruption::Checkpoint], ">= MEMORY_MIB - 1"),
 ];
+
+/// These end as soon as they notice that a restore has reset their CPU time.
+const CASES_OF_CPU_TIME: [&str; 2] = ["own_processor_time", "time_of_children"];
 
 const PARTS: usize = 6;
 
-const TRIES_MAX: usize = 6;
+const UNHELD_TRIES: usize = 2;
+const TRIES_MAX: usize = 5;
 const SAMPLE_TRIES_MAX: usize = 20;
 
 const LOST: &str = "status 75\n";
