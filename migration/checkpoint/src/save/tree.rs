@@ -125,7 +125,7 @@ impl FrozenTree {
             }
             // A process that has exited during a pass may have left children to another, or may be gone.
             if !was_running && members == self.members {
-                self.signals_at_freeze = PendingSignals::read(self.frozen.values());
+                self.note_pending_signals();
                 return Ok(());
             }
             self.members = members;
@@ -213,7 +213,12 @@ impl FrozenTree {
         self.members.iter().zip(&ids).map(position).collect()
     }
 
-    /// Returns whether a signal that a restore would lose has arrived since the tree was frozen.
+    /// Notes the signals that a checkpoint which begins now will have.
+    pub(super) fn note_pending_signals(&mut self) {
+        self.signals_at_freeze = PendingSignals::read(self.frozen.values());
+    }
+
+    /// Returns whether a signal that a restore would lose has arrived since those were noted.
     pub(super) fn has_new_signal(&self) -> bool {
         PendingSignals::read(self.frozen.values()).has_more_than(&self.signals_at_freeze)
     }
