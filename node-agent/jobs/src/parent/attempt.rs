@@ -229,7 +229,7 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
                     break start_failure.take().filter(|_| matches!(end, AttemptEnd::Exit(_))).unwrap_or(end);
                 }
                 Outcome::Saved(cause) => (cause, None),
-                Outcome::Frozen(cause, kept) => (cause, Some(kept)),
+                Outcome::Frozen(cause, kept) => (cause, Some(*kept)),
             };
             let ((run_ms, is_warned), began) = (time_limit.progress(), Instant::now());
             let frozen = tree::task_processes(supervisor.program(), began);
@@ -347,7 +347,7 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
             match thawed {
                 Ok(()) => return Some((lock, suspended.number)),
                 Err(ThawError::Failed(still_kept, reason)) => {
-                    (kept, suspended) = (still_kept, suspended.failed(reason, None));
+                    (kept, suspended) = (*still_kept, suspended.failed(reason, None));
                     self.write_with_retry(|record| record.write_suspended(&lock, &suspended)).await;
                 }
                 Err(ThawError::Died(checkpoint)) => {

@@ -48,7 +48,7 @@ pub(super) enum Wakeup {
 /// Why kept processes do not run.
 pub(super) enum ThawError {
     /// They are still kept, and a later try can work.
-    Failed(KeptProcesses, String),
+    Failed(Box<KeptProcesses>, String),
     /// They have not run, and cannot any more.
     Died(File),
     /// A part of them may have run.
@@ -187,7 +187,8 @@ impl Keeper<'_> {
         let tree = match refill.await.map_err(|error| lost(error.into()))? {
             (Ok(Ok(())), tree) => tree,
             (Ok(Err(reason)), tree) => {
-                return Err(ThawError::Failed(KeptProcesses { tree, checkpoint, state, renewals }, reason));
+                let kept = KeptProcesses { tree, checkpoint, state, renewals };
+                return Err(ThawError::Failed(Box::new(kept), reason));
             }
             (Err(_), tree) => {
                 self.note_disturbance(tree.is_disturbed);

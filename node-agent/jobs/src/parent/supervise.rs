@@ -39,7 +39,7 @@ pub(super) enum Outcome {
     Ended(AttemptEnd),
     /// Its checkpoint is complete, and its processes are gone.
     Saved(SuspendCause),
-    Frozen(SuspendCause, KeptProcesses),
+    Frozen(SuspendCause, Box<KeptProcesses>),
 }
 
 /// The reason why the whole process tree must be terminated.
@@ -101,7 +101,7 @@ impl Supervisor {
                 (_, Some(lost)) => break Some(StopReason::FoundByParent(lost)),
                 (Ok(Some(kept)), _) => {
                     time_limit.discount(began.elapsed());
-                    return Outcome::Frozen(cause, kept);
+                    return Outcome::Frozen(cause, Box::new(kept));
                 }
                 (Ok(None), _) => {
                     time_limit.discount(began.elapsed());
