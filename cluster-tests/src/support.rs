@@ -11,6 +11,12 @@ pub use test_tier::{by_tier, is_endurance, is_full, repetitions};
 use crate::harness::Tests;
 use crate::lab::{Backend, Lab};
 
+/// Returns whether to run one of a test's cases. `HOMING_CASE` can name a single one.
+#[must_use]
+pub fn is_selected(case: &str) -> bool {
+    env::var("HOMING_CASE").map_or(true, |name| name == case)
+}
+
 /// Returns the CPU time of all threads of a process, or `None` once it has exited.
 #[must_use]
 pub fn cpu_time(pid: u32) -> Option<Duration> {

@@ -4,14 +4,14 @@
 //! A refusal leaves the round running, and only the loss of a guest may end it, with status 75.
 
 use std::collections::BTreeMap;
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{env, thread};
 
 use cluster_tests::check::CallLog;
 use cluster_tests::harness::Tests;
 use cluster_tests::lab::{Lab, ProgramOutput, RunningProgram, kill};
 use cluster_tests::programs::{generated, transparency};
-use cluster_tests::support::{Rng, by_tier};
+use cluster_tests::support::{Rng, by_tier, is_selected};
 use syscalls::state::Interruption;
 use tempfile::TempDir;
 
@@ -31,9 +31,8 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             let cases = GROUPS.iter().flat_map(|(_, cases)| *cases).chain(SEPARATE);
             let all = cases.map(|(name, _)| Subject::Case(name));
             let all = all.chain((1..=by_tier(12, 24, 600)).map(Subject::Generated));
-            let is_selected =
-                |subject: &Subject| env::var("HOMING_CASE").map_or(true, |name| name == subject.name());
-            let subjects: Vec<Subject> = all.skip(part).step_by(PARTS).filter(is_selected).collect();
+            let subjects: Vec<Subject> =
+                all.skip(part).step_by(PARTS).filter(|one| is_selected(&one.name())).collect();
             check(&subjects, TRIES_MAX, |interruption| subjects.len() * percent_min(interruption) / 100);
         })
     })
@@ -99,7 +98,7 @@ impl Subject {
     /// Returns the commands of one round. They end with the program's status, and it writes its PID to `subject.pid`.
     /// It waits a moment for each line of input, and then for as long as the file `hold` exists.
     fn round(self) -> String {
-        let pause = "sleep 0.1 && while [ -e hold ]; do sleep 0.02; done";
+        let pause = "sleep 0.1 && while [ -e hold ] && read pid <subject.pid && [ -e /proc/$pid ]; do sleep 0.02; done";
         let program = |line: &str| format!("sh -c 'echo $$ >subject.pid; exec {line}'");
         match self {
             // Each line lets a case pass one of its pause points.

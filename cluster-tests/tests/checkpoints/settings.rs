@@ -3,22 +3,28 @@
 use std::io::Write;
 
 use cluster_tests::lab::{RunningProgram, User};
+use cluster_tests::support::is_selected;
 
-use super::commands::{restore, stop, take_pid};
+use super::commands::{stop, take_pid, wait_until_restored};
 use super::{assert_fails, attempt, run_as, suspend_and_kill};
 use crate::workers::observe::{note, proc_file, wait_timeout, wait_until};
 use crate::workers::shell::{ONE_CORE, Shell, cluster, succeeded};
 
 pub(super) fn are_kept() {
     let lab = cluster(2, ONE_CORE);
-    tuning_is_kept(&Shell::new(&lab, "worker"), User::Worker);
-    tuning_is_kept(&Shell::new(&lab, "root"), User::Root);
-    a_restore_grants_no_group_or_priority(&Shell::new(&lab, "privileges"));
-    a_pipe_from_outside_needs_its_rest(&Shell::new(&lab, "input"));
-    a_signal_ends_a_partial_write(&Shell::new(&lab, "write"));
-    an_event_has_the_warning_of_a_restore(&Shell::new(&lab, "warning"));
-    a_listing_continues_in_a_recreated_directory(&Shell::new(&lab, "listing"));
-    a_wide_job_that_cannot_migrate_continues(&Shell::new(&lab, "wide"));
+    let cases = [
+        ("worker", (|shell| tuning_is_kept(shell, User::Worker)) as fn(&Shell<'_>)),
+        ("root", |shell| tuning_is_kept(shell, User::Root)),
+        ("privileges", a_restore_grants_no_group_or_priority),
+        ("input", a_pipe_from_outside_needs_its_rest),
+        ("write", a_signal_ends_a_partial_write),
+        ("warning", an_event_has_the_warning_of_a_restore),
+        ("listing", a_listing_continues_in_a_recreated_directory),
+        ("wide", a_wide_job_that_cannot_migrate_continues),
+    ];
+    for (name, check) in cases.into_iter().filter(|(name, _)| is_selected(name)) {
+        check(&Shell::new(&lab, name));
+    }
 }
 
 fn tuning_is_kept(shell: &Shell<'_>, user: User) {
@@ -123,10 +129,10 @@ fn a_signal_ends_a_partial_write(shell: &Shell<'_>) {
     };
     let native = interrupt(shell.start("python3 writer.py"));
     shell.run("rm writer.pid");
-    let original = shell.start("python3 writer.py");
+    let original = shell.start("python3 writer.py </dev/null");
     wait_until_blocked();
     stop(shell, original, "saved");
-    assert_eq!(interrupt(restore(shell, "saved")), native);
+    assert_eq!(interrupt(wait_until_restored(shell, shell.start("homing restore saved"))), native);
 
     // A guest ends the call of a process with threads too.
     let thread = "import threading\nthreading.Thread(target=threading.Event().wait, daemon=True).start()";
@@ -144,7 +150,7 @@ fn a_listing_continues_in_a_recreated_directory(shell: &Shell<'_>) {
     shell.write("lister", script);
     let native = shell.finish(shell.start("perl lister"));
     shell.run("rm stop lister.pid");
-    let original = shell.start("perl lister");
+    let original = shell.start("perl lister </dev/null");
     shell.pid("lister");
     stop(shell, original, "saved");
     shell.run("rm -r /tmp/listed");

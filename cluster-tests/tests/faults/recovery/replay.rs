@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cluster_tests::lab::{Backend, Lab, Program, RunningProgram, User};
-use cluster_tests::support::{WAIT_TIMEOUT, migrate, migrate_alone, wait_for};
+use cluster_tests::support::{WAIT_TIMEOUT, is_selected, migrate, migrate_alone, wait_for};
 
 use super::super::network::{Direction, FirewallRule};
 use super::{
@@ -148,8 +148,10 @@ print(shared[0], lock.acquire(False))",
 /// No byte of a log disappears, and each program gives its native result or status 75.
 pub(super) fn is_exact_or_lost(backend: Backend) {
     let lab = cluster_with_recovery(backend, 2, ONLY_DEPARTURE_POINT);
-    let away = CASES.each_ref().map(|case| (case, start(&lab, case, "away")));
-    let native = CASES.each_ref().map(|case| case.loss.is_none().then(|| start(&lab, case, "native")));
+    let cases = || CASES.iter().filter(|case| is_selected(case.name));
+    let away: Vec<_> = cases().map(|case| (case, start(&lab, case, "away"))).collect();
+    let native: Vec<_> =
+        cases().map(|case| case.loss.is_none().then(|| start(&lab, case, "native"))).collect();
     let pid_of = |name: &str| pid_in(&lab, name);
     for (case, program) in &away {
         program.wait_for_output(WAIT_TIMEOUT, |output| output == b"ready\n").unwrap();
@@ -161,7 +163,7 @@ pub(super) fn is_exact_or_lost(backend: Backend) {
     }
     let mount = "mkdir /tmp/mount; mount -t tmpfs tmpfs /tmp/mount; umount /tmp/mount";
     assert_eq!(lab.node(1).run(&["sh", "-ec", mount]).unwrap().code, 0);
-    let others = CASES.iter().zip(&native).flat_map(|(case, native)| {
+    let others = cases().zip(&native).flat_map(|(case, native)| {
         let places = std::iter::once("away").chain(native.as_ref().map(|_| "native"));
         places.map(move |place| {
             format!(
@@ -172,32 +174,40 @@ pub(super) fn is_exact_or_lost(backend: Backend) {
     });
     shell(&lab, &format!("{} wait", others.collect::<String>()));
     let log = |case: &Case, place| lab.node(1).read_file(&format!("/tmp/{}-{place}/log", case.name)).unwrap();
-    let seen = CASES.each_ref().map(|case| log(case, "away"));
+    let seen: Vec<_> = cases().map(|case| log(case, "away")).collect();
 
     let mount = ["mount", "--bind", "/tmp/remounted-away/two", "/tmp/remounted-away/one"];
-    assert_eq!(lab.node(1).run(&mount).unwrap().code, 0);
-    for name in ["home-shared", "named-memory"] {
+    if is_selected("remounted") {
+        assert_eq!(lab.node(1).run(&mount).unwrap().code, 0);
+    }
+    for name in ["home-shared", "named-memory"].into_iter().filter(|name| is_selected(name)) {
         wait_for("the coverage to end", || {
             why(&lab, pid_of(name)).contains("memory that other processes can use")
         });
     }
 
-    let stopped = pid_of("stopped");
-    shell(&lab, &format!("kill -STOP {stopped}"));
-    let status = format!("/proc/{stopped}/status");
-    let wait_for_state = |states: &[&str]| {
+    let stopped = is_selected("stopped").then(|| pid_of("stopped"));
+    let wait_for_state = |pid: u32, states: &[&str]| {
         wait_for("the stop", || {
-            let status = String::from_utf8(lab.node(1).read_file(&status).unwrap()).unwrap();
+            let status =
+                String::from_utf8(lab.node(1).read_file(&format!("/proc/{pid}/status")).unwrap()).unwrap();
             states.iter().any(|state| status.contains(state))
         });
     };
-    wait_for_state(&["(stopped)", "(tracing stop)"]);
+    if let Some(pid) = stopped {
+        shell(&lab, &format!("kill -STOP {pid}"));
+        wait_for_state(pid, &["(stopped)", "(tracing stop)"]);
+    }
     kill_guest_wardens(&lab);
-    wait_for("the replay", || why(&lab, pid_of("signal")).contains("where it repeats its appends"));
-    shell(&lab, "kill -USR1 $(cat /tmp/signal-away/pid) $(cat /tmp/signal-native/pid)");
+    if is_selected("signal") {
+        wait_for("the replay", || why(&lab, pid_of("signal")).contains("where it repeats its appends"));
+        shell(&lab, "kill -USR1 $(cat /tmp/signal-away/pid) $(cat /tmp/signal-native/pid)");
+    }
     wait_for_events(&lab, RECOVERED, native.iter().flatten().count());
-    wait_for_state(&["(stopped)"]);
-    shell(&lab, &format!("kill -CONT {stopped}"));
+    if let Some(pid) = stopped {
+        wait_for_state(pid, &["(stopped)"]);
+        shell(&lab, &format!("kill -CONT {pid}"));
+    }
     for (((case, program), native), seen) in away.into_iter().zip(native).zip(seen) {
         if let Some(native) = native {
             shell(&lab, &format!("touch /tmp/{0}-away/stop /tmp/{0}-native/stop", case.name));
@@ -209,8 +219,8 @@ pub(super) fn is_exact_or_lost(backend: Backend) {
             assert_eq!(log(case, "away"), seen, "{}", case.name);
         }
     }
-    for loss in CASES.iter().filter_map(|case| case.loss) {
-        wait_for_events(&lab, loss, CASES.iter().filter(|case| case.loss == Some(loss)).count());
+    for loss in cases().filter_map(|case| case.loss) {
+        wait_for_events(&lab, loss, cases().filter(|case| case.loss == Some(loss)).count());
     }
     assert!(!lab.node(1).homing(&["events"]).unwrap().text().contains("so it exits with status 75"));
     shell(&lab, "rm /dev/shm/named-memory");
