@@ -265,7 +265,6 @@ fn save_again(
 ) -> Result<(File, Inspection), SaveError> {
     let (order, file) = link.receive_with_fd::<Order>()?;
     let file = File::from(file.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidInput))?);
-    tree.note_pending_signals();
     let mut inspection = inspect(tree, &order, user, mounts, waiter)?;
     let bytes = write(link, &file, &mut inspection, &order, mounts, agent)?;
     disks::sync_local(&procfs::mount_table(order.program)?, mounts)?;

@@ -120,12 +120,15 @@ impl KeptTree {
         let (link, helpers_end) = Link::pair()?;
         self.link.send(&Request::Renew, Some(helpers_end.as_fd()))?;
         drop(helpers_end);
-        if save(&link) {
-            (self.is_disturbed, self.changed_file) = (false, None);
-        }
+        let is_replaced = save(&link);
         // This ends an order that the client has given up.
         drop(link);
-        self.wait_until_kept(patience)
+        let kept = self.wait_until_kept(patience);
+        // All reports until here concern the old checkpoint.
+        if is_replaced {
+            (self.is_disturbed, self.changed_file) = (false, None);
+        }
+        kept
     }
 
     /// Reads what the helper has reported, without waiting.
@@ -276,12 +279,11 @@ impl Keeper {
                     Err(error) => link.send(&Reply::NotRefilled(error_chain(&error)), None)?,
                 },
                 (Request::Renew, Some(other)) if is_refilled => {
-                    // The renewal forgets which signals are new, even if it fails.
-                    self.check(link, Checks::Input)?;
-                    let mut content = released.into_content();
+                    let (mut content, signals) = (released.into_content(), self.tree.pending_signals());
                     if let Some((new, inspection)) = renewer(&other.into(), &mut self.tree, &self.waiter) {
                         let (new_content, saved) = SavedTree::of(inspection);
                         (file, content, self.saved) = (new, new_content, Some(saved));
+                        self.tree.set_saved_signals(signals);
                     }
                     (released, is_refilled) = (self.release(link, content)?, false);
                 }

@@ -28,7 +28,7 @@ pub(super) struct FrozenTree {
     pub(super) members: Vec<Member>,
     /// All members but the zombies.
     pub(super) frozen: HashMap<LocalPid, FrozenProcess>,
-    signals_at_freeze: PendingSignals,
+    saved_signals: PendingSignals,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,7 +125,7 @@ impl FrozenTree {
             }
             // A process that has exited during a pass may have left children to another, or may be gone.
             if !was_running && members == self.members {
-                self.note_pending_signals();
+                self.saved_signals = self.pending_signals();
                 return Ok(());
             }
             self.members = members;
@@ -213,14 +213,18 @@ impl FrozenTree {
         self.members.iter().zip(&ids).map(position).collect()
     }
 
-    /// Notes the signals that a checkpoint which begins now will have.
-    pub(super) fn note_pending_signals(&mut self) {
-        self.signals_at_freeze = PendingSignals::read(self.frozen.values());
+    /// Returns the signals that a checkpoint which begins now will have.
+    pub(super) fn pending_signals(&self) -> PendingSignals {
+        PendingSignals::read(self.frozen.values())
     }
 
-    /// Returns whether a signal that a restore would lose has arrived since those were noted.
+    pub(super) fn set_saved_signals(&mut self, signals: PendingSignals) {
+        self.saved_signals = signals;
+    }
+
+    /// Returns whether a signal has arrived that the checkpoint lacks.
     pub(super) fn has_new_signal(&self) -> bool {
-        PendingSignals::read(self.frozen.values()).has_more_than(&self.signals_at_freeze)
+        self.pending_signals().has_more_than(&self.saved_signals)
     }
 
     /// Lets the processes continue. Returns the calls that now time out late.

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use checkpoint::Progress;
 use checkpoint::link::Link;
-use checkpoint::save::kept::KeptTree;
+use checkpoint::save::kept::{KeptTree, Patience};
 use checkpoint::save::{self, Destination, Order};
 use cluster::queue::UnusableCheckpoint;
 
@@ -117,11 +117,10 @@ impl Renewal {
             }
         }
         loop {
-            let turn = self.take_turn(&patience)?;
-            match tree.refill(&patience)? {
+            match self.refill_in_turn(tree, &patience)? {
                 Ok(()) => break,
                 // The tasks that are being saved will free their memory.
-                Err(_) if self.occasion == Occasion::Shutdown && patience().is_ok() => drop(turn),
+                Err(_) if self.occasion == Occasion::Shutdown && patience().is_ok() => {}
                 refused => return Ok(refused),
             }
             sleep(MEMORY_RETRY_INTERVAL);
@@ -136,7 +135,7 @@ impl Renewal {
         renewed.map(|()| outcome)
     }
 
-    fn save(&self, link: &Link, patience: &dyn Fn() -> io::Result<()>) -> Result<File, String> {
+    fn save(&self, link: &Link, patience: Patience<'_>) -> Result<File, String> {
         let old_bytes = self.record.checkpoint_usage().map_or(0, |(_, bytes)| bytes);
         let file =
             self.record.create_next_checkpoint(self.launch.owner.uid).map_err(|error| error.to_string())?;
@@ -152,14 +151,38 @@ impl Renewal {
         }
     }
 
-    /// Waits until no other parent is refilling its processes, because both would count on the same free memory.
-    fn take_turn(&self, patience: &dyn Fn() -> io::Result<()>) -> io::Result<File> {
+    /// Refills the processes while no other parent does that, because both would count on the same free memory. A user can
+    /// block their helper, so a turn lasts no longer than a slow disk would need.
+    fn refill_in_turn(&self, tree: &mut KeptTree, patience: Patience<'_>) -> io::Result<Result<(), String>> {
+        let turn = match self.take_turn(patience) {
+            Ok(turn) => turn,
+            Err(error) => return Ok(Err(error.to_string())),
+        };
+        let bytes = self.record.checkpoint_usage().map_or(0, |(_, bytes)| bytes);
+        let turn_end = Instant::now() + TURN_MIN + Duration::from_secs(bytes / SLOW_DISK_BYTES_PER_SECOND);
+        tree.refill(&|| {
+            if Instant::now() > turn_end {
+                turn.unlock()?;
+            }
+            patience()
+        })
+    }
+
+    fn take_turn(&self, patience: Patience<'_>) -> io::Result<File> {
         let records = File::open(self.record.dir().join(".."))?;
         while records.try_lock().is_err() {
-            patience()?;
+            self.check_wanted(patience)?;
             sleep(TURN_POLL_INTERVAL);
         }
         Ok(records)
+    }
+
+    /// Fails once the renewal should be given up.
+    fn check_wanted(&self, patience: Patience<'_>) -> io::Result<()> {
+        if self.record.is_resumption_requested() {
+            return Err(io::Error::other("it is being resumed"));
+        }
+        patience()
     }
 
     fn check_shutdown(&self) -> io::Result<()> {
@@ -173,7 +196,7 @@ impl Renewal {
 
 struct NextCheckpoint<'a> {
     renewal: &'a Renewal,
-    patience: &'a dyn Fn() -> io::Result<()>,
+    patience: Patience<'a>,
     file: File,
     old_bytes: u64,
     is_committed: bool,
@@ -191,10 +214,7 @@ impl Destination for NextCheckpoint<'_> {
     }
 
     fn poll(&mut self, _: Option<Progress>) -> io::Result<()> {
-        if self.renewal.record.is_resumption_requested() {
-            return Err(io::Error::other("it is being resumed"));
-        }
-        (self.patience)()
+        self.renewal.check_wanted(self.patience)
     }
 
     fn commit(&mut self) -> io::Result<()> {
@@ -217,3 +237,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
 const MEMORY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const TURN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+const TURN_MIN: Duration = Duration::from_secs(2);
+const SLOW_DISK_BYTES_PER_SECOND: u64 = 100 << 20;
