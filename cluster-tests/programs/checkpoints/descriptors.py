@@ -432,6 +432,15 @@ def lock_of_a_library() -> Check:
     yield
 
 
+def robust_mutex() -> Check:
+    file, attributes = data_file("mutex-file"), ctypes.create_string_buffer(8)
+    os.ftruncate(file, 4096)
+    mutex = ctypes.byref(ctypes.c_char.from_buffer(mmap.mmap(file, 0)))
+    assert libc.pthread_mutexattr_setpshared(attributes, 1) == libc.pthread_mutexattr_setrobust(attributes, 1) == 0
+    assert libc.pthread_mutex_init(mutex, attributes) == libc.pthread_mutex_lock(mutex) == 0
+    yield
+
+
 def lease() -> Check:
     fcntl.fcntl(data_file("leased"), fcntl.F_SETLEASE, fcntl.F_WRLCK)
     yield

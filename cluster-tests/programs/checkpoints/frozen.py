@@ -2,10 +2,12 @@
 
 import contextlib
 import ctypes
+import errno
 import fcntl
 import mmap
 import os
 import resource
+import select
 import signal
 import socket
 import struct
@@ -108,6 +110,19 @@ def seccomp() -> Check:
     yield
 
 
+def long_write() -> Check:
+    """Has a child whose write to a pipe has moved a part of its bytes."""
+    reader, writer = os.pipe()
+    if os.fork() == 0:
+        os.write(writer, bytes(MIB))
+        os._exit(0)
+    os.close(writer)
+    select.select([reader], [], [])
+    yield
+    with open(reader, "rb") as pipe:
+        assert len(pipe.read()) == MIB
+
+
 def full() -> Check:
     """Can map no further page."""
     signal.alarm(1000)
@@ -138,6 +153,25 @@ def stopped() -> Check:
     assert os.waitpid(child, os.WNOHANG | os.WCONTINUED) == (0, 0)
     os.kill(child, signal.SIGCONT)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
+
+
+def robust() -> Check:
+    """Has a child that holds a robust mutex in shared memory, and that the test kills."""
+    memory, attributes, (reader, writer) = mmap.mmap(-1, 4096), ctypes.create_string_buffer(8), os.pipe()
+    mutex = ctypes.byref(ctypes.c_char.from_buffer(memory))
+    assert LIBC.pthread_mutexattr_setpshared(attributes, 1) == LIBC.pthread_mutexattr_setrobust(attributes, 1) == 0
+    assert LIBC.pthread_mutex_init(mutex, attributes) == 0
+    child = os.fork()
+    if child == 0:
+        LIBC.pthread_mutex_lock(mutex)
+        os.write(writer, b".")
+        signal.pause()
+    os.read(reader, 1)
+    with open("holder.pid", "w") as file:
+        print(child, file=file)
+    yield
+    os.waitpid(child, 0)
+    assert LIBC.pthread_mutex_trylock(mutex) == errno.EOWNERDEAD
 
 
 def timers() -> Check:

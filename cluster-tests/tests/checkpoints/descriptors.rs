@@ -77,6 +77,7 @@ fn refusals(shell: &Shell<'_>) {
         (start(shell, "lock_of_a_library"), "a lock that none of its descriptors holds"),
         (start(shell, "signed_listener"), "such as a key of TCP_MD5SIG"),
         (start(shell, "shared_port"), "SO_REUSEPORT"),
+        (start(shell, "robust_mutex"), "it holds a robust mutex in"),
         (start(shell, "lease"), "holds a lease"),
         (start(shell, "foreign_peer"), "to 127.0.0.1:4712: it leaves the tree"),
         (start(shell, "urgent_mark"), "it has urgent data"),

@@ -8,7 +8,7 @@ use cluster_tests::support::restart_agents;
 
 use super::jobs::wait_for_state;
 use super::reboots::{reboot, shut_down};
-use super::{assert_fails, assert_unsaved, attempt, parent_of, record_file, run_as};
+use super::{assert_fails, assert_unsaved, attempt, parent_of, record_file, run_as, suspend_and_kill};
 use crate::workers::observe::{job, note, proc_file, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
@@ -21,8 +21,10 @@ pub(super) fn keep_all_but_memory() {
         ("stopped", an_immobile_job_is_only_stopped),
         ("ended", frozen_processes_end_with_their_attempt),
         ("damaged", a_damaged_file_holds_the_job),
+        ("robust", a_killed_process_releases_its_robust_mutex),
     ];
     std::thread::scope(|scope| {
+        scope.spawn(|| another_directory_holds_the_job(&Shell::on_disk(&lab, "replaced")));
         for (name, check) in checks {
             let lab = &lab;
             scope.spawn(move || check(&Shell::new(lab, name)));
@@ -71,7 +73,10 @@ fn an_immobile_job_is_only_stopped(shell: &Shell<'_>) {
     assert_unsaved(shell, &id, "it is only stopped");
     shell.run(&format!("kill -CONT {pid}"));
     assert!(proc_file(shell.lab, pid, "status").contains("tracing stop"));
+    let (writer, _) = submit(shell, "", "writer", "seccomp long_write");
+    assert_fails(shell, &format!("homing suspend {writer}"), 6, "a stop would cut short");
     assert_eq!(finish(shell, &id), "waiting\nkept");
+    assert_eq!(shell.wait(&writer), 0);
 }
 
 fn frozen_processes_end_with_their_attempt(shell: &Shell<'_>) {
@@ -109,6 +114,33 @@ fn a_damaged_file_holds_the_job(shell: &Shell<'_>) {
     assert_eq!(finish(shell, &id), "waiting\nkept");
 }
 
+fn a_killed_process_releases_its_robust_mutex(shell: &Shell<'_>) {
+    let ((id, _), holder) = (submit(shell, "", "job", "robust"), shell.pid("holder"));
+    shell.run(&format!("sh -ec 'homing suspend {id}; kill -KILL {holder}'"));
+    wait_until(shell.lab, "the holder's death", || proc_file(shell.lab, holder, "status").contains("zombie"));
+    assert_eq!(finish(shell, &id), "waiting\nkept");
+}
+
+fn another_directory_holds_the_job(shell: &Shell<'_>) {
+    let id = submit_in_directory(shell);
+    suspend_and_kill(User::Worker, shell, &id);
+    shell.run(REPLACE_DIRECTORY);
+    assert_fails(shell, &format!("homing resume {id}"), 6, "it is another directory");
+    shell.run("sh -ec 'rmdir work; mv moved work'");
+    assert_eq!(finish(shell, &id), "first");
+}
+
+/// Submits a job that later prints a file in its working directory.
+fn submit_in_directory(shell: &Shell<'_>) -> String {
+    let script =
+        "mkdir work; cd work; echo first >result; (cd ..; exec idle worker 1) >/dev/null; cat result";
+    let id = shell.submit(&format!("--cpus 0 -- sh -c '{script}'"));
+    shell.pid("worker");
+    id
+}
+
+const REPLACE_DIRECTORY: &str = "sh -ec 'mv work moved; mkdir work'";
+
 /// The agent, a helper and the whole node go away while jobs are frozen.
 pub(super) fn through_failures() {
     let mut lab = cluster(1, NO_BALANCING);
@@ -125,23 +157,32 @@ pub(super) fn through_failures() {
     shell.write("list", "first\n");
     let edited =
         shell.submit("--cpus 0 -- sh -c 'exec 3<list; python3 frozen.py edited private shared; cat <&3'");
-    shell.pid("edited");
+    let blocked = shell.submit("--cpus 0 -- sh -c 'exec idle blocked 1 3<list'");
+    let moved = submit_in_directory(&shell);
+    for name in ["edited", "blocked"] {
+        shell.pid(name);
+    }
     std::thread::scope(|scope| {
-        for id in [&restored, &signalled, &disturbed, &orphaned, &lost, &drained, &edited] {
+        for id in [&restored, &signalled, &disturbed, &orphaned, &lost, &drained, &edited, &blocked, &moved] {
             scope.spawn(|| shell.run(&["homing suspend", id.as_str()].join(" ")));
         }
     });
     shell.run(&format!("sh -ec 'echo second >>list; kill -TERM {its_pid}'"));
     restart_agents(&lab, 1..=1, &[], &[]);
-    wait_until(&lab, "the change to be noticed", || job(&lab, &edited)["unsaved"] == 1);
+    for id in [&edited, &blocked] {
+        wait_until(&lab, "the change to be noticed", || job(&lab, id)["unsaved"] == 1);
+    }
     assert!(note(&lab, &edited).contains("list has changed"));
     let mark = record_file(&disturbed, "checkpoint");
     wait_until(&lab, "the signal to be noticed", || lab.node(1).run(&["test", "-x", &mark]).is_ok());
+    let signal_helper = |id: &str, signal: &str| {
+        let find = format!("pgrep -P {} -u 0,{} -f helper", parent_of(&lab, id), User::Worker.id());
+        lab.node(1).run(&["sh", "-ec", &format!("kill -{signal} $({find})")]).unwrap();
+    };
     for id in [&restored, &disturbed, &orphaned] {
-        let helper =
-            format!("kill -KILL $(pgrep -P {} -u 0,{} -f helper)", parent_of(&lab, id), User::Worker.id());
-        lab.node(1).run(&["sh", "-ec", &helper]).unwrap();
+        signal_helper(id, "KILL");
     }
+    signal_helper(&blocked, "STOP");
     assert_eq!(shell.wait(&orphaned), 75);
     shell.run(&format!("homing resume {restored}"));
     assert_fails(&shell, &format!("homing resume {disturbed}"), 6, "a signal, a connection or other input");
@@ -160,8 +201,10 @@ pub(super) fn through_failures() {
     );
     drop(draining);
     wait_until(&lab, "the drain's new checkpoint", || job(&lab, &edited)["unsaved"] == 0);
+    signal_helper(&blocked, "CONT");
 
     // Only the shutdown has the time to save these.
+    shell.run(REPLACE_DIRECTORY);
     shell.run(&format!("sh -ec 'echo third >>list; kill -TERM {pid}'"));
     shut_down(&lab);
     assert_eq!(proc_file(&lab, pid, "stat"), "");
@@ -173,6 +216,7 @@ pub(super) fn through_failures() {
     assert_eq!(shell.wait(&signalled), 143);
     assert_eq!(finish(&shell, &disturbed), "waiting\nrestored");
     assert_eq!(finish(&shell, &edited), "waiting\nrestored\nfirst\nsecond\nthird");
+    assert_eq!([moved, blocked].map(|id| finish(&shell, &id))[0], "first");
 }
 
 /// A job with a device gives up its core, and nothing else.

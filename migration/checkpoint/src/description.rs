@@ -135,6 +135,8 @@ pub(crate) struct RunningProcess {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProcessSettings {
     pub(crate) directory: SavedPath,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) directory_inode: Option<u64>,
     pub(crate) umask: u32,
     pub(crate) personality: u32,
     /// The soft and hard limits, in the order of [`machine::procfs::RESOURCES`].

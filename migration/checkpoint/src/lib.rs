@@ -22,6 +22,7 @@ mod mounts;
 mod ownership;
 mod probe;
 mod readiness;
+mod replaced;
 pub mod restore;
 pub mod save;
 pub mod skeleton;

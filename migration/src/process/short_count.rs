@@ -112,6 +112,26 @@ pub(crate) fn must_not_be_stopped(pid: LocalPid, nr: u64, args: &[u64; 6]) -> bo
     })
 }
 
+/// Returns whether a thread of a running process waits in a transfer that may have moved a part of its bytes.
+#[must_use]
+pub fn may_have_partial_transfer(pid: LocalPid) -> bool {
+    let is_divisible = |tid: LocalPid| {
+        procfs::state_letter(&format!("{pid}/task/{tid}")).ok().filter(|state| *state == 'S')?;
+        let call = procfs::BlockedCall::read(pid, tid)?;
+        let transfer = Transfer::of_call(call.nr, &call.args)?;
+        let total = Buffers::read(pid, transfer.payload, &call.args)?.total_bytes();
+        let is_pipe = file_type(pid, transfer)? == FileType::Fifo;
+        Some(total > if is_pipe { libc::PIPE_BUF as u64 } else { 1 } && waits_for_all(pid, transfer, total)?)
+    };
+    procfs::threads(pid).unwrap_or_default().into_iter().any(|tid| is_divisible(tid) == Some(true))
+}
+
+fn file_type(pid: LocalPid, transfer: Transfer) -> Option<FileType> {
+    let path = format!("/proc/{pid}/fd/{}", low_i32(transfer.fd));
+    let file = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
+    Some(FileType::from_raw_mode(file.stx_mode.into()))
+}
+
 /// Returns the event that the rest of a blocking transfer waits for, if `poll` reports it exactly when a byte can move. It
 /// does not for a write to a socket or terminal, which can succeed or fail without `POLLOUT`.
 pub(super) fn awaited_event(pid: LocalPid, transfer: Transfer) -> Option<PollFlags> {
@@ -121,9 +141,7 @@ pub(super) fn awaited_event(pid: LocalPid, transfer: Transfer) -> Option<PollFla
     if transfer.is_nonblocking || flags & libc::O_NONBLOCK != 0 || transfer.payload == Payload::Messages {
         return None;
     }
-    let path = format!("/proc/{pid}/fd/{}", low_i32(transfer.fd));
-    let file = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
-    match (transfer.kind, FileType::from_raw_mode(file.stx_mode.into())) {
+    match (transfer.kind, file_type(pid, transfer)?) {
         (TransferKind::Write, FileType::Fifo) => Some(PollFlags::OUT),
         (TransferKind::ReceiveAll, FileType::Socket) => {
             let socket = duplicate(pid, transfer)?;

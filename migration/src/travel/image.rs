@@ -96,7 +96,8 @@ pub struct Layout {
 
 impl Layout {
     /// Returns the mapping that contains `address`.
-    pub(crate) fn vma_at(&self, address: u64) -> Option<&Vma> {
+    #[must_use]
+    pub fn vma_at(&self, address: u64) -> Option<&Vma> {
         self.vmas_in(address..address + 1).next()
     }
 

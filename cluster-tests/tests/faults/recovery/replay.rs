@@ -20,7 +20,7 @@ struct Case {
     loss: Option<&'static str>,
 }
 
-static CASES: [Case; 17] = [
+static CASES: [Case; 18] = [
     Case {
         name: "tasks",
         program: "
@@ -74,6 +74,12 @@ while (task := open('task', 'rb').read()) != b'end':
         program: "log.write(b'a'); wait_for('stop')",
         other: "grown 1",
         loss: Some("has memory that other processes can use"),
+    },
+    Case {
+        name: "read-only-memory",
+        program: "found = shared[0]; log.write(b'!'); wait_for('stop')",
+        other: "grown 1; printf b 1<>/dev/shm/read-only-memory",
+        loss: Some("may have changed since it appended to a file (a mapped file)"),
     },
     // The test sends SIGUSR1 while the replay sleeps.
     Case {
@@ -223,12 +229,13 @@ pub(super) fn is_exact_or_lost(backend: Backend) {
         wait_for_events(&lab, loss, cases().filter(|case| case.loss == Some(loss)).count());
     }
     assert!(!lab.node(1).homing(&["events"]).unwrap().text().contains("so it exits with status 75"));
-    shell(&lab, "rm /dev/shm/named-memory");
+    shell(&lab, "rm -f /dev/shm/named-memory /dev/shm/read-only-memory");
     assert_eq!(lab.node(1).run(&["umount", "/tmp/remounted-away/one"]).unwrap().code, 0);
 }
 
 /// The first program is recovered long before the lease ends. The rehearsal of the second fails, and that of the third is
 /// still running when the link returns. Both have then moved an offset, opened a file and written a mapped one.
+/// All have a pending signal that they have blocked only since their point.
 pub(super) fn with_a_silent_guest(backend: Backend) {
     let lab = cluster_with_recovery(backend, 2, ONLY_DEPARTURE_POINT);
     let cases = [
@@ -248,7 +255,7 @@ pub(super) fn with_a_silent_guest(backend: Backend) {
     for_all(": >go");
     for_all("until [ $(stat -c %s log) -gt 1 ]; do sleep 0.05; done");
     let fault = FirewallRule::install(lab.node(2), "drop", Direction::Both);
-    for_all("kill -USR1 $(cat pid)");
+    for_all("kill -USR1 $(cat pid); kill -USR2 $(cat pid)");
     wait_for_events(&lab, RECOVERED, 1);
     let slow = programs[2].pid();
     // The rehearsal has opened the file, and sleeps.
@@ -263,7 +270,7 @@ pub(super) fn with_a_silent_guest(backend: Backend) {
         let finished = program.finish(WAIT_TIMEOUT).unwrap();
         assert_eq!(
             (finished.code, finished.text()),
-            (0, "ready\nb'0' b'1' b'2' b'0' [1] True".into()),
+            (0, "ready\nb'0' b'1' b'2' b'0' [1] True\n0".into()),
             "{name}"
         );
     }
@@ -329,6 +336,7 @@ fn start_program(lab: &Lab, (name, place): (&str, &str), program: &str) -> Runni
 const SILENCED: &str = "
 first = os.read(digits, 1)
 log.write(b'!')
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR2])
 with open('task') as task:
     if sys.argv[2] != 'repeatable' and not is_first_run():
         os.read(digits, 1)
@@ -337,7 +345,8 @@ with open('task') as task:
 log.write(data)
 wait_for('stop')
 is_closed = os.open('task', os.O_RDONLY) == free_fd
-print(first, os.read(digits, 1), os.read(digits, 1), mapped[-1:], signals, is_closed)";
+print(first, os.read(digits, 1), os.read(digits, 1), mapped[-1:], signals, is_closed)
+print(signal.sigtimedwait([signal.SIGUSR2], 0).si_code)";
 
 /// Starts the helper, whose end a program can notice without any file, and lets the program begin.
 const OTHER_PRELUDE: &str = "grown() { until [ $(stat -c %s log) -ge $1 ]; do sleep 0.05; done; }
@@ -394,6 +403,11 @@ if sys.argv[2] == "named-memory":
     named = os.open(f"/dev/shm/named-memory", os.O_RDWR | os.O_CREAT)
     os.ftruncate(named, 4096)
     shared = mmap.mmap(named, 4096)
+if sys.argv[2] == "read-only-memory":
+    import mmap
+    with open("/dev/shm/read-only-memory", "w") as file:
+        file.write("a")
+    shared = mmap.mmap(os.open("/dev/shm/read-only-memory", os.O_RDONLY), 0, prot=mmap.PROT_READ)
 if sys.argv[2] in ("repeatable", "differing", "slow"):
     import mmap
     with open("digits", "wb") as file:
@@ -401,7 +415,9 @@ if sys.argv[2] in ("repeatable", "differing", "slow"):
     digits = os.open("digits", os.O_RDONLY)
     mapped = mmap.mmap(os.open("digits", os.O_RDONLY), 0, mmap.MAP_PRIVATE)
     os.close(free_fd := os.dup(digits))
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR2])
     _thread.start_new_thread(time.sleep, (9999,))
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR2])
 if sys.argv[2] == "held":
     _thread.start_new_thread(exec, ("while True: pass", {}))
 if sys.argv[2] in ("make", "random"):

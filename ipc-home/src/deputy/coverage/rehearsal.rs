@@ -84,7 +84,9 @@ impl Rehearsal {
             kept.insert(deputy.tracer.reserved_region.range());
             kept.extend(process.layout.special_vmas.iter().map(|vma| vma.start..vma.end.max(vma.start + 1)));
         }
-        let reversible = Reversible { kept_ranges, rewound: coverage.log.moved_descriptors().collect() };
+        let masks = deputy.threads.iter().map(|thread| (thread.calls.tid, thread.shadow.signal_mask));
+        let rewound = coverage.log.moved_descriptors().collect();
+        let reversible = Reversible { kept_ranges, rewound, guest_masks: masks.collect() };
         let replay = Replay::of_appends(&coverage.log, Some(reversible)).ok().flatten();
         Ok(Rehearsal { replay: replay.ok_or(Uncovered::UnreadableOutput)?, point, held_signal_count: 0 })
     }
@@ -169,7 +171,7 @@ impl Rehearsal {
             // The mappings have their advice and locks already.
             process.layout.vmas.clear();
             for thread in &mut process.threads {
-                let program_break = return_thread(deputy, thread);
+                let program_break = return_thread(deputy, &mut self.replay, thread);
                 outcome = outcome.and(program_break.map(|address| process.mm_fields.brk = address));
             }
         }
@@ -229,10 +231,11 @@ fn restore_threads(deputy: &mut Deputy, image: &ProcessImage) -> Result<Vec<Stop
 }
 
 /// Makes a stopped thread a shadow thread again, and stores its state in `image`. Returns the program break.
-fn return_thread(deputy: &mut Deputy, image: &mut ThreadImage) -> TraceResult<u64> {
+fn return_thread(deputy: &mut Deputy, replay: &mut Replay, image: &mut ThreadImage) -> TraceResult<u64> {
     let tid = image.tid.to_local_at_home();
     let shadow = &mut deputy.threads.get_mut(tid).ok_or(TraceError::Died(tid))?.shadow;
     let task = Running::attached(tid).stopped();
+    replay.reveal_signal_mask(&task)?;
     (image.registers, image.xstate, image.signal_mask) =
         (task.registers()?, task.xstate()?, task.signal_mask()?);
     let (rseq, memory) = (image.rseq, open_memory(tid).map_err(|_| TraceError::Died(tid))?);

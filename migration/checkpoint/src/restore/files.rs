@@ -55,9 +55,12 @@ impl Description {
             .map_or_else(|state| state, |found| file.compare(&found))
     }
 
-    /// Describes a file that would keep a job from being restored now.
+    /// Describes a file that would keep a frozen job from being restored exactly now.
     pub(crate) fn first_changed_file(&self) -> Option<String> {
-        match Files::check(self, GrownOutput::KeepAppended).err()? {
+        let Err(error) = Files::check(self, GrownOutput::KeepAppended) else {
+            return self.first_replaced_path().map(|path| format!("{path} has been replaced"));
+        };
+        match error {
             RestoreError::ChangedFiles(files) | RestoreError::GrownFiles(files) => files.into_iter().next(),
             other => Some(other.to_string()),
         }

@@ -188,6 +188,10 @@ impl<'a> Restorer<'a> {
         lacking.extend(tree.doubtful_locks.iter().map(|path| (path.clone(), Obstacle::LockOfMapping)));
         let copied = files.iter().flat_map(|_| locks::with_other_inodes(tree));
         lacking.extend(copied.map(|path| (path.clone(), Obstacle::OtherInode)));
+        // A program can be restored in a copy of its directory, but a job continues where it was.
+        if deleted == DeletedFiles::Needed && files.is_ok() {
+            lacking.extend(tree.replaced_directories().map(|path| (path.clone(), Obstacle::OtherDirectory)));
+        }
         doubts::check(lacking, guessed, |lacking| temporary::copy_deleted(tree, lacking))?;
         temporary::claim(tree);
         Ok(Restorer { checkpoint, files: files? })

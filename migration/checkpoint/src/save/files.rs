@@ -63,6 +63,7 @@ pub(super) struct MappedFile<'a> {
     pub(super) handle: &'a File,
     /// Whether it is root's, and the programs of all users may map it.
     pub(super) is_system_file: bool,
+    pub(super) is_own: bool,
     /// Whether the user may be able to open it for writing.
     pub(super) may_be_written: bool,
 }
@@ -77,8 +78,8 @@ impl<'a> FileTable<'a> {
         self.owners.insert(path.to_owned().into(), Ownership::of(metadata));
     }
 
-    /// Returns the path of a process's working directory.
-    pub(super) fn add_working_directory(&mut self, pid: LocalPid) -> Result<SavedPath, SaveError> {
+    /// Returns the path and the inode number of a process's working directory.
+    pub(super) fn add_working_directory(&mut self, pid: LocalPid) -> Result<(SavedPath, u64), SaveError> {
         let link = format!("/proc/{pid}/cwd");
         let (path, metadata) = (fs::read_link(&link)?, fs::metadata(&link)?);
         if !leads_to(self.root, &path, &metadata) {
@@ -88,7 +89,7 @@ impl<'a> FileTable<'a> {
             )));
         }
         self.add_owner(&path, &metadata);
-        Ok(path.into())
+        Ok((path.into(), metadata.ino()))
     }
 
     /// Adds the file behind a link in `/proc`, which the user must be able to open with `access`.
@@ -160,11 +161,17 @@ impl<'a> FileTable<'a> {
     pub(super) fn mapped(&self) -> impl Iterator<Item = (MappedInode, MappedFile<'_>)> {
         self.entries.iter().enumerate().filter_map(|(index, entry)| {
             let Entry { handle, metadata, is_code, .. } = entry;
-            let is_system_file = metadata.uid() == 0 && (*is_code || !is_own(metadata));
-            let may_be_written = is_own(metadata) || metadata.mode() & 0o022 != 0;
+            let is_own = is_own(metadata);
+            let is_system_file = metadata.uid() == 0 && (*is_code || !is_own);
+            let may_be_written = is_own || metadata.mode() & 0o022 != 0;
             let path = entry.path.as_deref()?;
-            Some((entry.mapped?, MappedFile { index, path, handle, is_system_file, may_be_written }))
+            Some((entry.mapped?, MappedFile { index, path, handle, is_system_file, is_own, may_be_written }))
         })
+    }
+
+    /// Returns the path of the file with this index, unless it is deleted.
+    pub(super) fn path(&self, index: usize) -> Option<&Path> {
+        self.entries[index].path.as_deref()
     }
 
     /// Returns the name of the file with this index.

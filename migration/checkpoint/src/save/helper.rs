@@ -184,6 +184,7 @@ fn failure_report(error: SaveError) -> Report {
     let is_refusal = matches!(error, SaveError::Refused(_) | SaveError::Freeze(_) | SaveError::Capture(_));
     match error {
         SaveError::Obstacles(why) => Report::Failed { is_refusal: true, why: first_reasons(why) },
+        SaveError::Away(why) => Report::Away(why),
         error => Report::Failed { is_refusal, why: vec![error_chain(&error)] },
     }
 }
@@ -362,12 +363,12 @@ fn when_possible<T>(
             Ok(Whereabouts::Coming) => {
                 (deadline, pause) =
                     (started_at + HOMECOMING_TIMEOUT.min(started_at.elapsed() + timeout), RETRY_PAUSE_MIN);
-                Err(SaveError::obstacle("its processes have not all come home in time"))
+                Err(SaveError::Away("its processes have not all come home in time".into()))
             }
-            Err(reason) => Err(SaveError::obstacle(reason)),
+            Err(reason) => Err(SaveError::Away(reason)),
         };
         match tried {
-            Err(SaveError::Obstacles(_)) if Instant::now() < deadline => {}
+            Err(SaveError::Obstacles(_) | SaveError::Away(_)) if Instant::now() < deadline => {}
             result => return result,
         }
         if link.is_readable_within(pause) {

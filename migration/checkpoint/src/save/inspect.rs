@@ -97,6 +97,7 @@ pub(super) fn inspect(
                         &semaphores,
                         waiter,
                     )?;
+                    locks::check_robust_mutexes(pid, &image, &mappings, &files)?;
                     let ranges = memory::private_pages(pid, &mut image.layout, &mappings, &droppable)?;
                     settings.tuning.droppable = droppable;
                     description.areas.push(Area { owner: AreaOwner::Process(index), ranges });

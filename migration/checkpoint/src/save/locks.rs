@@ -8,6 +8,9 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs::{self, FdInfo};
 use machine::sys::{lease, pidfd};
+use migration::leave::robust_lists::RobustListHead;
+use migration::process::memory::open_memory;
+use migration::travel::image::ProcessImage;
 
 use super::SaveError;
 use super::descriptors::Opened;
@@ -85,6 +88,26 @@ pub(super) fn check(opened: &Opened, object: &Object, outsiders: &Outsiders) -> 
     })
 }
 
+/// Checks that a process holds no robust mutex in a mapped file. Its death would change the mutex, and so the file.
+pub(super) fn check_robust_mutexes(
+    pid: LocalPid,
+    image: &ProcessImage,
+    mappings: &[FileMapping],
+    files: &FileTable<'_>,
+) -> Result<(), SaveError> {
+    let memory = open_memory(pid)?;
+    let read = |(head, _)| RobustListHead::read(&memory, head, head).ok().filter(|head| !head.is_unused());
+    let heads = image.threads.iter().filter_map(|thread| read(thread.robust_list));
+    let mut pages = heads.flat_map(|head| head.pages_read_at_exit(&memory));
+    let path = pages.find_map(|page| {
+        let start = image.layout.vma_at(page)?.start;
+        files.path(mappings.iter().find(|mapping| mapping.start == start && mapping.is_shared)?.file)
+    });
+    path.map_or(Ok(()), |path| {
+        Err(SaveError::obstacle(format!("it holds a robust mutex in {}", path.display())))
+    })
+}
+
 /// Records for each mapping the locked open file that it may have been mapped from. Returns the files for which that is
 /// a guess: the kernel shows only whether an open file is the only one of its file.
 pub(super) fn join_mappings(
@@ -142,18 +165,10 @@ pub(super) fn check_locks_of_mappings(
     tree: &Description,
     members: &[LocalPid],
 ) -> Result<BTreeSet<usize>, SaveError> {
-    // Reading that file takes a grace period of RCU, and delays every lock on the machine.
-    let mapped: HashMap<_, _> = files
-        .mapped()
-        .filter(|(_, file)| !file.is_system_file || file.is_locked(&[LockKind::Flock, LockKind::OpenFile]))
-        .collect();
-    if mapped.is_empty() {
-        return Ok(BTreeSet::new());
-    }
+    let mapped: HashMap<_, _> = files.mapped().collect();
     // In a PID namespace, it omits a lock of flock(2) whose taker has exited.
     let hides_locks = fs::metadata("/proc/self/ns/pid")?.ino() != INITIAL_PID_NAMESPACE;
-    let has_flock =
-        |file: &&MappedFile<'_>| hides_locks && !file.is_system_file && file.is_locked(&[LockKind::Flock]);
+    let has_flock = |file: &&MappedFile<'_>| hides_locks && file.has_flock();
     let mut hidden: HashMap<usize, _> =
         mapped.values().filter(has_flock).map(|file| (file.index, file)).collect();
     let mut known: HashMap<(usize, &str, u64), usize> = HashMap::new();
@@ -201,13 +216,16 @@ pub(super) fn check_locks_of_mappings(
 }
 
 impl MappedFile<'_> {
-    /// Returns whether any process is known to have a lock of one of these kinds on the file. A file server is not asked.
-    fn is_locked(&self, kinds: &[LockKind]) -> bool {
+    /// Returns whether any process is known to have a lock of flock(2) on the file. The question excludes other lockers for an
+    /// instant, so it is only asked of the user's own local files.
+    fn has_flock(&self) -> bool {
         let open =
             || File::options().read(true).custom_flags(libc::O_NONBLOCK).open(procfs::fd_path(self.handle));
-        let whole = |kind: &LockKind| Lock { kind: *kind, is_exclusive: true, start: 0, length: 0 };
-        !is_on_network(self.handle)
-            && open().is_ok_and(|file| kinds.iter().any(|kind| whole(kind).is_contested(&file)))
+        let whole = Lock { kind: LockKind::Flock, is_exclusive: true, start: 0, length: 0 };
+        self.is_own
+            && !self.is_system_file
+            && !is_on_network(self.handle)
+            && open().is_ok_and(|file| whole.is_contested(&file))
     }
 }
 

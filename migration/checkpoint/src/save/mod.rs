@@ -144,6 +144,8 @@ enum Report {
     Progress(Progress),
     Saved(Summary),
     Done,
+    /// The tree has not come home, for this reason.
+    Away(String),
     Failed {
         is_refusal: bool,
         why: Vec<String>,
@@ -171,6 +173,9 @@ pub trait Destination {
     /// # Errors
     /// An error ends the checkpoint.
     fn poll(&mut self, progress: Option<Progress>) -> io::Result<()>;
+
+    /// Is called before the checkpoint fails because the tree has not come home.
+    fn on_away(&mut self) {}
 
     /// Gives the complete, synced file its name.
     ///
@@ -224,6 +229,10 @@ pub fn save(
                 link.send(&Proceed, None).map_err(lost)?;
             }
             Report::Done => return saved.ok_or_else(|| lost(io::ErrorKind::InvalidData.into())),
+            Report::Away(why) => {
+                destination.on_away();
+                return Err(Failure::with_texts(ExitCode::Refused, what, vec![why]));
+            }
             Report::Failed { is_refusal, why } => {
                 let code = if is_refusal { ExitCode::Refused } else { ExitCode::Failed };
                 return Err(Failure::with_texts(code, what, why));
@@ -238,6 +247,9 @@ enum SaveError {
     /// The tree has state that cannot be saved, which may be gone a moment later.
     #[error("{}", .0.join("; "))]
     Obstacles(Vec<String>),
+    /// The tree is not at home, or not yet.
+    #[error("{0}")]
+    Away(String),
     #[error("{0}")]
     Refused(String),
     #[error("cannot write the checkpoint")]

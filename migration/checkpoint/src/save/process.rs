@@ -31,7 +31,7 @@ use crate::description::{ProcessSettings, SavedPath, TIMER_ID_MAX, ThreadSetting
 pub(super) fn capture(
     frozen: &mut FrozenProcess,
     layout: Layout,
-    directory: SavedPath,
+    (directory, inode): (SavedPath, u64),
     semaphores: &SemaphoreSets,
     waiter: &Waiter,
 ) -> Result<(ProcessImage, ProcessSettings), SaveError> {
@@ -43,7 +43,8 @@ pub(super) fn capture(
     let inner_tids = inner_tids.map_err(io::Error::from)?;
     check_no_dispatch(frozen, waiter)?;
     check_stop_points(frozen, &memory)?;
-    let mut settings = ProcessSettings { directory, ..read_settings(frozen, &inner_tids)? };
+    let mut settings =
+        ProcessSettings { directory, directory_inode: Some(inode), ..read_settings(frozen, &inner_tids)? };
     let area = RecoveryArea::find_unused(frozen)?;
     let (mut image, setting) = capture::capture_for_checkpoint(frozen, layout, &area, waiter)?;
     let sandbox = sandbox::find_obstacle(frozen, &settings.threads, &area, waiter)?;

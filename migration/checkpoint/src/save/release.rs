@@ -103,18 +103,24 @@ impl Released {
         content: Content,
         waiter: &Waiter,
     ) -> Result<Released, SaveError> {
-        let mut released = Released::default();
+        let (mut released, mut needs_shared_memory) = (Released::default(), false);
         for (index, layout) in &content.layouts {
             let pid = tree.members[*index].pid;
             let Some(frozen) = tree.frozen.get_mut(&pid) else { continue };
-            let Some((ranges, timers)) = unless_killed(pid, release_process(frozen, layout, waiter))? else {
-                continue;
+            let mut release = || {
+                let needed = prepare_threads(frozen)?;
+                let is_shared = |page: &u64| layout.vma_at(*page).is_some_and(|vma| !is_releasable(vma));
+                needs_shared_memory |= needed.iter().any(is_shared);
+                release_process(frozen, layout, &needed, waiter)
             };
+            let Some((ranges, timers)) = unless_killed(pid, release())? else { continue };
             released.ranges.insert(AreaOwner::Process(*index), ranges);
             released.timers.insert(pid, timers);
         }
         released.content = content;
-        for owner in released.content.anonymous_files.clone().into_iter().map(AreaOwner::File) {
+        // If a process is killed, the kernel must find its robust locks, and their new state must stay.
+        let files = if needs_shared_memory { Vec::new() } else { released.content.anonymous_files.clone() };
+        for owner in files.into_iter().map(AreaOwner::File) {
             // After an error the memory stays.
             let _ = released.release_file(owner);
         }
@@ -171,14 +177,15 @@ impl Released {
     }
 }
 
-/// Pauses the timers of a process, and discards its pages. Returns the ranges that have lost them.
+/// Pauses the timers of a process, and discards its pages except the `needed` ones. Returns the ranges that have lost them.
 fn release_process(
     frozen: &mut FrozenProcess,
     layout: &Layout,
+    needed: &BTreeSet<u64>,
     waiter: &Waiter,
 ) -> Result<(Vec<Range<u64>>, PausedTimers), SaveError> {
     let (pid, memory) = (frozen.pid, open_memory(frozen.pid)?);
-    let (needed, area) = (prepare_threads(frozen, &memory)?, RecoveryArea::find_unused(frozen)?);
+    let area = RecoveryArea::find_unused(frozen)?;
     let stack = frozen.threads.first().ok_or(TraceError::Died(pid))?.task.registers()?.rsp;
     let timers = frozen
         .inject_in_leader(&area, waiter, |remote| Ok(PausedTimers::pause(pid, remote, &memory, stack)))??;
@@ -186,7 +193,7 @@ fn release_process(
         let mut ranges = Vec::new();
         for vma in layout.vmas.iter().filter(|vma| is_releasable(vma)) {
             let advice = if vma.advice.locked { libc::MADV_DONTNEED_LOCKED } else { libc::MADV_DONTNEED };
-            for part in parts_without(vma.start..vma.end, &needed) {
+            for part in parts_without(vma.start..vma.end, needed) {
                 // Pages that stay after an error are only written again.
                 let _ = remote.call(
                     libc::SYS_madvise,
@@ -203,7 +210,8 @@ fn release_process(
 
 /// Aborts the restartable sequences, which the kernel would forget in an injected call. Returns the pages that the kernel
 /// uses while the process is frozen, or when it is killed.
-fn prepare_threads(frozen: &FrozenProcess, memory: &File) -> Result<BTreeSet<u64>, SaveError> {
+fn prepare_threads(frozen: &FrozenProcess) -> Result<BTreeSet<u64>, SaveError> {
+    let memory = &open_memory(frozen.pid)?;
     let field = |number| procfs::stat_field(frozen.pid, number);
     let pages_of = |bytes: Range<u64>| (bytes.start & !(PAGE - 1)..bytes.end).step_by(to_usize(PAGE));
     let start = field(ARGUMENTS_START_FIELD)?;

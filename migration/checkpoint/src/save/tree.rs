@@ -12,6 +12,7 @@ use machine::user_files::Credentials;
 use migration::back::timeouts::TimedCall;
 use migration::leave::freeze::{FreezeError, FrozenProcess};
 use migration::process::call_site::RecoveryArea;
+use migration::process::short_count::may_have_partial_transfer;
 use migration::process::tracee::{Running, TraceError, Waiter};
 
 use super::signals::PendingSignals;
@@ -168,12 +169,13 @@ impl FrozenTree {
             let name = procfs::command(process.tracer).unwrap_or_default();
             return Err(SaveError::obstacle(format!("it is traced by process {} ({name})", process.tracer)));
         }
-        let frozen = if saves == Saves::Nothing {
-            FrozenProcess::even_if_stopped(pid, waiter)
-        } else if let Some(reason) = migration::leave::obstacles::find_before_freeze(pid) {
-            return Err(SaveError::obstacle(reason));
-        } else {
-            FrozenProcess::new(pid, waiter)
+        let frozen = match (migration::leave::obstacles::find_before_freeze(pid), saves) {
+            (Some(_), Saves::Nothing) if may_have_partial_transfer(pid) => {
+                return Err(SaveError::obstacle("a stop would cut short the read or write that it waits in"));
+            }
+            (_, Saves::Nothing) => FrozenProcess::even_if_stopped(pid, waiter),
+            (Some(reason), _) => return Err(SaveError::obstacle(reason)),
+            (None, _) => FrozenProcess::new(pid, waiter),
         };
         match frozen {
             Ok(frozen) if frozen.threads.first().is_some_and(|leader| leader.task.tid() == pid) => {

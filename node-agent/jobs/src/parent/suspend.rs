@@ -64,19 +64,19 @@ impl Suspender {
         cause: SuspendCause,
     ) -> Result<Option<KeptProcesses>, SuspendError> {
         let choices: &[Saves] = match self.record.requested_keeping() {
-            None => return self.save(program, cause, None).map(|_| None),
+            None => return self.save(program, cause, None)?.map(|_| None).map_err(SuspendError::Refused),
             Some(Keeping::IfSaved) => &[Saves::Everything],
             Some(Keeping::Always) => &[Saves::Everything, Saves::Memory, Saves::Nothing],
             Some(Keeping::Unsaved) => &[Saves::Nothing],
         };
         let mut refusals = Vec::new();
         for saves in choices.iter().copied() {
-            let (link, checkpoint, order) = match self.save(program, cause, Some(saves)) {
-                Err(SuspendError::Refused(reason)) => {
+            let (link, checkpoint, order) = match self.save(program, cause, Some(saves))? {
+                Ok(saved) => saved,
+                Err(reason) => {
                     refusals.push(reason);
                     continue;
                 }
-                result => result?,
             };
             let tree = match KeptTree::new(link, &patience(&self.record, &self.launch)) {
                 Ok(tree) => tree,
@@ -101,18 +101,23 @@ impl Suspender {
         Err(SuspendError::Refused(refusals.pop().unwrap_or_default()))
     }
 
-    /// Returns the link to the helper, the locked file, and the order.
+    /// Returns the link to the helper, the locked file, and the order. After the inner error, saving less may work.
     fn save(
         &self,
         program: &StartedProcess,
         cause: SuspendCause,
         keeps: Option<Saves>,
-    ) -> Result<(Link, File, Order), SuspendError> {
-        let refused = |error: io::Error| SuspendError::Refused(format!("its home cannot save it: {error}"));
-        let file = self.record.create_checkpoint(self.launch.owner.uid).map_err(refused)?;
-        // A signal that arrives during the commit is lost, so nothing slow is left for it.
-        self.record.sync_launch().map_err(refused)?;
-        let (link, helper) = self.start_helper().map_err(refused)?;
+    ) -> Result<Result<(Link, File, Order), String>, SuspendError> {
+        let prepare = || {
+            let file = self.record.create_checkpoint(self.launch.owner.uid)?;
+            // A signal that arrives during the commit is lost, so nothing slow is left for it.
+            self.record.sync_launch()?;
+            io::Result::Ok((file, self.start_helper()?))
+        };
+        let (file, (link, helper)) = match prepare() {
+            Ok(prepared) => prepared,
+            Err(error) => return Ok(Err(format!("its home cannot save it: {error}"))),
+        };
         let job = JobScope {
             parent: LocalPid::own(),
             pipes: self.pipes,
@@ -127,13 +132,21 @@ impl Suspender {
             started_unix_ms: Some(self.started_unix_ms),
             job: Some(job),
         };
-        let mut destination =
-            RecordFile { suspender: self, file, helper, began: Instant::now(), is_committed: false };
+        let mut destination = RecordFile {
+            suspender: self,
+            file,
+            helper,
+            began: Instant::now(),
+            is_committed: false,
+            is_away: false,
+        };
         match save::save(&link, &order, &mut destination, "") {
-            Ok(_) => Ok((link, destination.file, order)),
+            Ok(_) => Ok(Ok((link, destination.file, order))),
             Err(_) if destination.is_committed => Err(SuspendError::Interrupted),
             Err(failure) => {
-                Err(SuspendError::Refused(failure.why.join("; ").chars().take(REASON_CHARS_MAX).collect()))
+                let reason = failure.why.join("; ").chars().take(REASON_CHARS_MAX).collect();
+                // If it came home just now, the next try would save less than it could.
+                if destination.is_away { Err(SuspendError::Refused(reason)) } else { Ok(Err(reason)) }
             }
         }
     }
@@ -161,6 +174,7 @@ struct RecordFile<'a> {
     helper: OwnedFd,
     began: Instant,
     is_committed: bool,
+    is_away: bool,
 }
 
 impl Destination for RecordFile<'_> {
@@ -184,6 +198,10 @@ impl Destination for RecordFile<'_> {
         } else {
             Ok(())
         }
+    }
+
+    fn on_away(&mut self) {
+        self.is_away = true;
     }
 
     fn commit(&mut self) -> io::Result<()> {

@@ -67,8 +67,11 @@ impl Inputs {
                 self.is_newer(&stat) || !code.contains(&map.inode) && self.is_local(pid, &stat) == Some(false)
             })
         };
-        // The recovery itself has written the shared memory.
-        maps.iter().filter(|map| map.inode != 0 && shared::id_of_mapping(pid, map).is_none()).any(has_changed)
+        maps.iter().filter(|map| map.inode != 0).any(|map| match shared::id_of_mapping(pid, map) {
+            None => has_changed(map),
+            // The recovery itself has written the family's shared memory. Others write theirs without changing its times.
+            Some(_) => shared::may_be_read_only_file(map),
+        })
     }
 
     /// Returns whether a lookup of the path at this address may have had another outcome before the first append.

@@ -59,8 +59,7 @@ pub struct Replay {
     /// Why the latest thread was held.
     held_for: Divergence,
     stall: Stall,
-    /// This is `None` in a rehearsal, whose signals never get here.
-    signals: Option<DeferredSignals>,
+    signals: DeferredSignals,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,11 +102,12 @@ impl Replay {
     /// Returns the replay of the appends in a log, if it has any. That of a rehearsal makes only `reversible` calls.
     pub(super) fn of_appends(log: &UndoLog, reversible: Option<Reversible>) -> io::Result<Option<Replay>> {
         let Some(since) = log.first_append.clone().filter(|_| log.has_appends()) else { return Ok(None) };
-        let signals = reversible.is_none().then(DeferredSignals::default);
+        let signals =
+            reversible.as_ref().map(|parts| DeferredSignals::of_rehearsal(parts.guest_masks.clone()));
         let calls = Calls::new(log, since, reversible)?;
         Ok(Some(Replay {
             stall: Stall::new(calls.remaining_bytes()),
-            signals,
+            signals: signals.unwrap_or_default(),
             calls,
             pids: BTreeSet::new(),
             threads: HashMap::new(),
@@ -238,8 +238,9 @@ impl Replay {
         }
     }
 
-    fn reveal_signal_mask(&mut self, task: &Stopped) -> TraceResult {
-        self.signals.iter_mut().try_for_each(|signals| signals.reveal(task))
+    /// Gives a thread the program's own mask.
+    pub(super) fn reveal_signal_mask(&mut self, task: &Stopped) -> TraceResult {
+        self.signals.reveal(task)
     }
 
     fn on_stop(
@@ -348,7 +349,7 @@ impl Replay {
         if self.phase != Phase::Running {
             return self.hold(task, signal);
         }
-        self.signals.iter_mut().try_for_each(|signals| signals.defer(&task))?;
+        self.signals.defer(&task)?;
         Ok(State::Running(task.resume(ResumeMode::Syscall, signal)?, AfterCall::Nothing))
     }
 

@@ -16,6 +16,8 @@ pub(in crate::deputy::coverage) struct Reversible {
     pub(in crate::deputy::coverage) kept_ranges: HashMap<LocalPid, RangeSet<u64>>,
     /// The point's descriptors whose offset is restored afterwards, and that no other process uses.
     pub(in crate::deputy::coverage) rewound: BTreeSet<Descriptor>,
+    /// The signals that each thread blocks at its guest. They must stay in the deputy's queues.
+    pub(in crate::deputy::coverage) guest_masks: HashMap<LocalPid, u64>,
 }
 
 impl Reversible {
@@ -40,9 +42,11 @@ impl Reversible {
             libc::SYS_mmap => low_i32(flags) & libc::MAP_SHARED == 0 && (start == 0 || is_spared()),
             libc::SYS_mremap => low_i32(flags) & libc::MREMAP_FIXED == 0 && is_spared(),
             libc::SYS_munmap | libc::SYS_mprotect | libc::SYS_madvise => is_spared(),
-            // Without descriptors these only sleep.
-            libc::SYS_poll | libc::SYS_ppoll => length == 0,
-            libc::SYS_select | libc::SYS_pselect6 => low_i32(start) == 0,
+            // Without descriptors and a signal mask these only sleep.
+            libc::SYS_poll => length == 0,
+            libc::SYS_ppoll => length == 0 && call.args[3] == 0,
+            libc::SYS_select => low_i32(start) == 0,
+            libc::SYS_pselect6 => low_i32(start) == 0 && call.args[5] == 0,
             // A replay admits these only as queries, or for its own descriptors.
             libc::SYS_close | libc::SYS_fcntl | libc::SYS_ioctl => true,
             nr => PRIVATE_CALLS.contains(&nr),

@@ -1,4 +1,6 @@
 //! Keeps the signals that a program catches pending until its replay has caught up, by adding them to the threads' masks.
+//!
+//! A rehearsal instead keeps those pending that the program blocks at its guest, where it may still wait for them.
 
 use std::collections::HashMap;
 
@@ -16,10 +18,16 @@ pub(super) struct DeferredSignals {
     added: HashMap<LocalPid, u64>,
     /// The program's own mask when it was last revealed.
     revealed: HashMap<LocalPid, u64>,
+    /// The masks that the threads of a rehearsal have at their guest.
+    guest_masks: HashMap<LocalPid, u64>,
 }
 
 impl DeferredSignals {
-    /// Blocks the caught signals in a thread that is outside any system call.
+    pub(super) fn of_rehearsal(guest_masks: HashMap<LocalPid, u64>) -> DeferredSignals {
+        DeferredSignals { guest_masks, ..DeferredSignals::default() }
+    }
+
+    /// Blocks those signals in a thread that is outside any system call.
     pub(super) fn defer(&mut self, task: &Stopped) -> TraceResult {
         let tid = task.tid();
         if self.added.contains_key(&tid) {
@@ -28,7 +36,8 @@ impl DeferredSignals {
         let (sets, mask) = (procfs::signals(tid).map_err(|_| TraceError::Died(tid))?, task.signal_mask()?);
         // A program that unblocks a pending signal may rely on its handler having run.
         let awaited = sets.pending() & self.revealed.remove(&tid).unwrap_or(0);
-        let added = sets.caught & !(mask | awaited | FAULT_SIGNALS);
+        let deferred = self.guest_masks.get(&tid).copied().unwrap_or(sets.caught & !awaited);
+        let added = deferred & !(mask | FAULT_SIGNALS);
         self.added.insert(tid, added);
         task.set_signal_mask(mask | added)
     }
