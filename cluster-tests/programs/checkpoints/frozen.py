@@ -92,6 +92,11 @@ def low_water() -> Check:
     reader.join()
 
 
+def listening() -> Check:
+    with socket.create_server(("127.0.0.1", 4713)):
+        yield
+
+
 def unsaved() -> Check:
     """Has a datagram that no checkpoint can hold."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as own:

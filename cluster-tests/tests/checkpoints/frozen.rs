@@ -21,6 +21,7 @@ pub(super) fn keep_all_but_memory() {
         ("stopped", an_immobile_job_is_only_stopped),
         ("ended", frozen_processes_end_with_their_attempt),
         ("damaged", a_damaged_file_holds_the_job),
+        ("late", the_time_between_tries_counts),
         ("robust", a_killed_process_releases_its_robust_mutex),
     ];
     std::thread::scope(|scope| {
@@ -66,6 +67,19 @@ fn an_unsaved_job_frees_its_memory(shell: &Shell<'_>) {
     assert_unsaved(shell, &full, "it is not saved");
     assert_eq!(finish(shell, &full), "waiting\nkept");
     assert_eq!(finish(shell, &id), "waiting\nkept");
+}
+
+/// The job runs for two seconds while homing tries to save it.
+fn the_time_between_tries_counts(shell: &Shell<'_>) {
+    let (id, _) = submit(shell, "", "job", "unsaved");
+    assert_unsaved(shell, &id, "it is not saved");
+    shell.stop();
+    shell.run(&format!("homing resume {id}"));
+    assert_eq!(shell.wait(&id), 0);
+    let row = job(shell.lab, &id);
+    let [started, ended, suspended] =
+        ["started_unix_ms", "ended_unix_ms", "suspended_ms"].map(|field| row[field].as_u64().unwrap());
+    assert!(ended - started - suspended >= 2000, "{row}");
 }
 
 fn an_immobile_job_is_only_stopped(shell: &Shell<'_>) {
@@ -159,11 +173,15 @@ pub(super) fn through_failures() {
         shell.submit("--cpus 0 -- sh -c 'exec 3<list; python3 frozen.py edited private shared; cat <&3'");
     let blocked = shell.submit("--cpus 0 -- sh -c 'exec idle blocked 1 3<list'");
     let moved = submit_in_directory(&shell);
-    for name in ["edited", "blocked"] {
+    let visited = shell.submit("--cpus 0 -- sh -c 'exec python3 frozen.py visited listening 3<list'");
+    for name in ["edited", "blocked", "visited"] {
         shell.pid(name);
     }
     std::thread::scope(|scope| {
-        for id in [&restored, &signalled, &disturbed, &orphaned, &lost, &drained, &edited, &blocked, &moved] {
+        for id in [
+            &restored, &signalled, &disturbed, &orphaned, &lost, &drained, &edited, &blocked, &moved,
+            &visited,
+        ] {
             scope.spawn(|| shell.run(&["homing suspend", id.as_str()].join(" ")));
         }
     });
@@ -205,6 +223,11 @@ pub(super) fn through_failures() {
 
     // Only the shutdown has the time to save these.
     shell.run(REPLACE_DIRECTORY);
+    run_as(
+        User::Colleague,
+        &shell,
+        "python3 -c 'import socket; socket.create_connection((\"127.0.0.1\", 4713))'",
+    );
     shell.run(&format!("sh -ec 'echo third >>list; kill -TERM {pid}'"));
     shut_down(&lab);
     assert_eq!(proc_file(&lab, pid, "stat"), "");
@@ -216,6 +239,8 @@ pub(super) fn through_failures() {
     assert_eq!(shell.wait(&signalled), 143);
     assert_eq!(finish(&shell, &disturbed), "waiting\nrestored");
     assert_eq!(finish(&shell, &edited), "waiting\nrestored\nfirst\nsecond\nthird");
+    assert_fails(&shell, &format!("homing resume {visited}"), 6, "a signal, a connection or other input");
+    assert_eq!(finish(&shell, &visited), "waiting\nrestored");
     assert_eq!([moved, blocked].map(|id| finish(&shell, &id))[0], "first");
 }
 

@@ -17,7 +17,20 @@ use crate::travel::image::{Backing, Layout, Vma};
 
 /// The start and the key of each mapping whose key migrates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Vec<(u64, u64)>", into = "Vec<(u64, u64)>")]
 pub struct MappingKeys(Option<Vec<(u64, u64)>>);
+
+impl From<Vec<(u64, u64)>> for MappingKeys {
+    fn from(keys: Vec<(u64, u64)>) -> MappingKeys {
+        MappingKeys(Some(keys))
+    }
+}
+
+impl From<MappingKeys> for Vec<(u64, u64)> {
+    fn from(keys: MappingKeys) -> Vec<(u64, u64)> {
+        keys.0.unwrap_or_default()
+    }
+}
 
 impl Default for MappingKeys {
     fn default() -> MappingKeys {
@@ -34,7 +47,7 @@ impl MappingKeys {
     }
 
     /// Returns the value of a checkpoint, which stores keys elsewhere. The encoding of messages cannot omit a field, so
-    /// no message may have it.
+    /// no message decodes to it.
     pub(crate) fn omitted() -> MappingKeys {
         MappingKeys(None)
     }

@@ -48,7 +48,12 @@ impl Evacuation {
     }
 
     /// Returns whether the agent should exit, because all is done or the time is over.
-    pub(crate) fn has_ended(&mut self, programs: &ProcessRegistry, jobs: &Jobs, log: &mut EventLog) -> bool {
+    pub(crate) fn has_ended(
+        &mut self,
+        programs: &ProcessRegistry,
+        jobs: &mut Jobs,
+        log: &mut EventLog,
+    ) -> bool {
         self.is_done_with_guests = self.is_done_with_guests || self.have_guests_left(programs, log);
         self.is_done_with_tasks = self.is_done_with_tasks || self.are_tasks_saved(jobs, log);
         if self.update.is_none() && (self.is_done_with_tasks || self.started_at.elapsed() >= UPDATE_DELAY_MAX)
@@ -63,12 +68,12 @@ impl Evacuation {
         is_late || update.is_finished()
     }
 
-    fn are_tasks_saved(&mut self, jobs: &Jobs, log: &mut EventLog) -> bool {
+    fn are_tasks_saved(&mut self, jobs: &mut Jobs, log: &mut EventLog) -> bool {
         if self.suspending_at.is_some_and(|at| at.elapsed() < RECORD_POLL_INTERVAL) {
             return false;
         }
         let (count, has_timed_out) =
-            (jobs.suspending_count(), self.started_at.elapsed() >= EVACUATION_TIMEOUT);
+            (jobs.continue_shutdown(), self.started_at.elapsed() >= EVACUATION_TIMEOUT);
         if count > 0 && has_timed_out {
             log.record_notices([(
                 EventLevel::Warning,

@@ -78,7 +78,7 @@ while (task := open('task', 'rb').read()) != b'end':
     Case {
         name: "read-only-memory",
         program: "found = shared[0]; log.write(b'!'); wait_for('stop')",
-        other: "grown 1; printf b 1<>/dev/shm/read-only-memory",
+        other: "grown 1",
         loss: Some("may have changed since it appended to a file (a mapped file)"),
     },
     // The test sends SIGUSR1 while the replay sleeps.

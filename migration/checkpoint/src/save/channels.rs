@@ -168,7 +168,7 @@ impl<'a> Channels<'a> {
     ) -> Result<Object, SaveError> {
         let address = socket_name(net::getsockname(own)?).unwrap_or_default();
         let obstacle = |why: &str| opened.obstacle(format_args!("which listens on {address}{why}"));
-        if !events(own).is_empty() {
+        if !events(own).is_empty() && !opened.omits_input {
             return Err(obstacle(", and has a connection to accept"));
         }
         if let Some(other) = self.outsiders.holder_of(&opened.link_text, &opened.metadata) {

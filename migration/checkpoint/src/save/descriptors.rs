@@ -36,6 +36,8 @@ pub(super) struct Opened {
     pub(super) flags: i32,
     /// The locks that any process of the tree holds through it.
     pub(super) locks: BTreeSet<Lock>,
+    /// See [`JobScope::omits_input`](super::JobScope::omits_input).
+    pub(super) omits_input: bool,
 }
 
 impl Opened {
@@ -123,6 +125,7 @@ impl<'a> DescriptorTables<'a> {
                         info,
                         flags,
                         locks: BTreeSet::new(),
+                        omits_input: order.job.as_ref().is_some_and(|job| job.omits_input),
                     });
                 }
                 all.opened[open_file].locks.extend(held);

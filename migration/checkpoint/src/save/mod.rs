@@ -95,6 +95,8 @@ pub struct JobScope {
     pub memory_limit_bytes: Option<u64>,
     /// Whether a reboot follows, so that all temporary files must be saved.
     pub precedes_reboot: bool,
+    /// Whether waiting connections and inotify events are left out. The helper then reports them as new input.
+    pub omits_input: bool,
     /// Set if the processes stay frozen instead of being killed.
     pub keeps: Option<Saves>,
 }

@@ -85,7 +85,7 @@ pub(super) fn save_inotify(
     outsiders: &Outsiders,
 ) -> Result<Object, SaveError> {
     check_unshared(opened, outsiders)?;
-    if rustix::io::ioctl_fionread(duplicate(opened)?)? != 0 {
+    if rustix::io::ioctl_fionread(duplicate(opened)?)? != 0 && !opened.omits_input {
         return Err(opened.obstacle("which has unread events"));
     }
     // A line is `inotify wd:HEX ino:HEX sdev:HEX mask:HEX ...`.

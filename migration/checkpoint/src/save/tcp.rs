@@ -88,7 +88,8 @@ impl<'a> TcpSockets<'a> {
 
     fn save_listener(&mut self, opened: &Opened, own: &OwnedFd, address: SocketAddr) -> io::Result<Object> {
         self.check_socket(opened, own, address)?;
-        require(readiness::current(own, PollFlags::IN).is_empty(), "it has a connection to accept")?;
+        let is_idle = readiness::current(own, PollFlags::IN).is_empty();
+        require(is_idle || opened.omits_input, "it has a connection to accept")?;
         // Nothing shows whether a program chooses among them.
         require(
             self.listening_at.insert(address),

@@ -114,7 +114,7 @@ impl Agent {
             }
             if evacuation
                 .as_mut()
-                .is_some_and(|wait| wait.has_ended(&self.programs, &self.jobs, &mut self.log))
+                .is_some_and(|wait| wait.has_ended(&self.programs, &mut self.jobs, &mut self.log))
             {
                 break;
             }

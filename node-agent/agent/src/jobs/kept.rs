@@ -94,6 +94,14 @@ impl KeptTasks {
         !self.kills.is_empty()
     }
 
+    /// Lets the parents renew their checkpoints for a shutdown.
+    pub(super) fn allow_renewals(&mut self) {
+        for attempt in self.attempts.values_mut().filter(|attempt| attempt.may_renew != Some(true)) {
+            attempt.may_renew = attempt.record.allow_renewal(true).is_ok().then_some(true);
+            attempt.frozen.iter().for_each(wake_parent);
+        }
+    }
+
     /// Makes the parents notice a shutdown now.
     pub(super) fn wake_parents(&self) {
         self.attempts.values().flat_map(|attempt| &attempt.frozen).for_each(wake_parent);
@@ -139,7 +147,7 @@ impl Jobs {
             if attempt.time_rule != Some(rule) {
                 attempt.time_rule = record.set_time_rule(counts, limit_ms).is_ok().then_some(rule);
             }
-            if attempt.may_renew != Some(may_renew) {
+            if attempt.may_renew != Some(may_renew) && self.shutdown_unix_ms.is_none() {
                 attempt.may_renew = record.allow_renewal(may_renew).is_ok().then_some(may_renew);
             }
         }

@@ -91,8 +91,8 @@ impl Jobs {
     }
 
     /// Returns the number of tasks that are still being saved, or still have frozen processes. It reads their records, which
-    /// need no Raft quorum.
-    pub(crate) fn suspending_count(&self) -> usize {
+    /// need no Raft quorum. The frozen ones are saved again once no other can change their files.
+    pub(crate) fn continue_shutdown(&mut self) -> usize {
         let state = self.cluster_state();
         let wanted = self.local_tasks.iter().filter(|(id, local)| {
             local.suspend_cause.is_some()
@@ -106,7 +106,11 @@ impl Jobs {
             matches!(record.inspect(), Ok(RecordState::ParentAlive(started)) if started.as_ref().is_none_or(|one| one.can_be_suspended))
                 && record.suspend_refusal().is_none()
         };
-        records.filter(is_suspending).count() + self.kept.count()
+        let running = records.filter(is_suspending).count();
+        if running == 0 {
+            self.kept.allow_renewals();
+        }
+        running + self.kept.count()
     }
 }
 

@@ -106,12 +106,11 @@ impl Keeper<'_> {
         } else if signals.shutdown_end().await.is_some() {
             Some(Wakeup::Discard(lost_in_shutdown()))
         } else if ShutdownMark::beside(&self.launch.wardens).exists() {
-            let is_saved = is_alive && kept.state.unsaved_reason.is_none();
-            Some(if is_saved {
-                Wakeup::Renew(Occasion::Shutdown)
+            if is_alive && kept.state.unsaved_reason.is_none() {
+                kept.renewals.is_due_at_shutdown().then_some(Wakeup::Renew(Occasion::Shutdown))
             } else {
-                Wakeup::Discard(lost_in_shutdown())
-            })
+                Some(Wakeup::Discard(lost_in_shutdown()))
+            }
         } else if !is_alive {
             Some(Wakeup::Discard(lost_with_helper()))
         } else if is_killed {

@@ -34,6 +34,7 @@ pub(super) struct Renewals {
     /// The pause doubles, because a file may change all the time.
     pause: Duration,
     next_at: Instant,
+    shutdown_seen_at: Option<Instant>,
 }
 
 /// Why a renewal may use the home's memory.
@@ -63,6 +64,7 @@ impl Renewals {
             recorded: None,
             pause: PAUSE_MIN,
             next_at: Instant::now(),
+            shutdown_seen_at: None,
         }
     }
 
@@ -72,11 +74,22 @@ impl Renewals {
             && self.record.is_renewal_allowed()
     }
 
+    /// Returns whether a shutdown has saved the running tasks, which can still change files, or has had the time for that.
+    pub(super) fn is_due_at_shutdown(&mut self) -> bool {
+        self.shutdown_seen_at.get_or_insert_with(Instant::now).elapsed() > SHUTDOWN_DELAY_MAX
+            || self.record.is_renewal_allowed()
+    }
+
     pub(super) fn prepare(&self, occasion: Occasion) -> Renewal {
         let mut order = self.order.clone();
-        order.job.iter_mut().for_each(|job| job.precedes_reboot = occasion == Occasion::Drain);
+        // A drain can wait for a complete checkpoint. A shutdown takes what it can get.
+        if let Some(job) = &mut order.job {
+            (job.precedes_reboot, job.omits_input) =
+                (occasion == Occasion::Drain, occasion == Occasion::Shutdown);
+        }
         let (record, launch) = (self.record.clone(), self.launch.clone());
-        Renewal { record, launch, order, occasion, began: Instant::now(), is_abandoned: Arc::default() }
+        let began = self.shutdown_seen_at.unwrap_or_else(Instant::now);
+        Renewal { record, launch, order, occasion, began, is_abandoned: Arc::default() }
     }
 
     pub(super) fn on_tried(&mut self, refusal: Option<String>) {
@@ -234,6 +247,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(600);
 
 /// This leaves the agent the time to save the temporary files afterwards.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
+
+const SHUTDOWN_DELAY_MAX: Duration = Duration::from_secs(10);
 
 const MEMORY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const TURN_POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::kept::KeptProcesses;
 use super::signals::ParentSignals;
-use super::suspend::{SuspendError, Suspender};
+use super::suspend::{SuspendError, Suspender, Suspension};
 use super::time_limit::TimeLimit;
 use crate::record::{StartedProcess, TaskRecord};
 use crate::tree::{self, SIGTERM_GRACE_PERIOD};
@@ -96,15 +96,13 @@ impl Supervisor {
                 self.announce_time_limit(early).await;
             }
             let Some(cause) = self.record.suspend_request() else { continue };
-            let began = Instant::now();
             match (suspender().suspend(&self.program, cause).await, self.loss()) {
                 (_, Some(lost)) => break Some(StopReason::FoundByParent(lost)),
-                (Ok(Some(kept)), _) => {
-                    time_limit.discount(began.elapsed());
-                    return Outcome::Frozen(cause, Box::new(kept));
-                }
-                (Ok(None), _) => {
-                    time_limit.discount(began.elapsed());
+                (Ok(Suspension { frozen_at, kept }), _) => {
+                    time_limit.discount(frozen_at.elapsed());
+                    if let Some(kept) = kept {
+                        return Outcome::Frozen(cause, Box::new(kept));
+                    }
                     // Only the helper, and the init of a PID namespace, are left.
                     tree::kill_after(&self.program, SIGTERM_GRACE_PERIOD).await;
                     let _ = timeout(STOP_POLL_INTERVAL, &mut self.reaper).await;

@@ -43,13 +43,30 @@ pub(super) enum SuspendError {
     Interrupted,
 }
 
+/// A program that has been suspended.
+pub(super) struct Suspension {
+    /// It has run until then, also between the tries.
+    pub(super) frozen_at: Instant,
+    /// Its processes, unless they have been killed or cannot run any more.
+    pub(super) kept: Option<KeptProcesses>,
+}
+
+/// A try that has succeeded.
+struct Saved {
+    link: Link,
+    /// The file, which is locked.
+    checkpoint: File,
+    order: Order,
+    frozen_at: Instant,
+}
+
 impl Suspender {
-    /// Carries out the request in the record. Returns the processes, unless they have been killed or cannot run any more.
+    /// Carries out the request in the record.
     pub(super) async fn suspend(
         &self,
         program: &StartedProcess,
         cause: SuspendCause,
-    ) -> Result<Option<KeptProcesses>, SuspendError> {
+    ) -> Result<Suspension, SuspendError> {
         let (suspender, program) = (self.clone(), program.clone());
         let saved = spawn_blocking(move || suspender.save_most(&program, cause))
             .await
@@ -58,20 +75,20 @@ impl Suspender {
     }
 
     /// Saves as much as the program allows, and the request.
-    fn save_most(
-        &self,
-        program: &StartedProcess,
-        cause: SuspendCause,
-    ) -> Result<Option<KeptProcesses>, SuspendError> {
+    fn save_most(&self, program: &StartedProcess, cause: SuspendCause) -> Result<Suspension, SuspendError> {
         let choices: &[Saves] = match self.record.requested_keeping() {
-            None => return self.save(program, cause, None)?.map(|_| None).map_err(SuspendError::Refused),
+            None => {
+                let Saved { frozen_at, .. } =
+                    self.save(program, cause, None)?.map_err(SuspendError::Refused)?;
+                return Ok(Suspension { frozen_at, kept: None });
+            }
             Some(Keeping::IfSaved) => &[Saves::Everything],
             Some(Keeping::Always) => &[Saves::Everything, Saves::Memory, Saves::Nothing],
             Some(Keeping::Unsaved) => &[Saves::Nothing],
         };
         let mut refusals = Vec::new();
         for saves in choices.iter().copied() {
-            let (link, checkpoint, order) = match self.save(program, cause, Some(saves))? {
+            let Saved { link, checkpoint, order, frozen_at } = match self.save(program, cause, Some(saves))? {
                 Ok(saved) => saved,
                 Err(reason) => {
                     refusals.push(reason);
@@ -85,29 +102,33 @@ impl Suspender {
                     // Nothing has checked for input since the processes were frozen.
                     let is_saved = saves == Saves::Everything
                         && self.record.set_mark_durably(Mark::Disturbed, true).is_ok();
-                    return if is_saved { Ok(None) } else { Err(SuspendError::Interrupted) };
+                    return is_saved
+                        .then_some(Suspension { frozen_at, kept: None })
+                        .ok_or(SuspendError::Interrupted);
                 }
             };
             let state = KeptTask {
-                unsaved_reason: (saves != Saves::Everything)
-                    .then(|| refusals.into_iter().next().unwrap_or_default()),
+                unsaved_reason: (saves != Saves::Everything).then(|| refusals.pop().unwrap_or_default()),
                 is_only_stopped: saves == Saves::Nothing,
                 memory_bytes: Some(tree.memory_bytes).filter(|bytes| *bytes >= KEPT_BYTES_MIN).unwrap_or(0),
                 ..KeptTask::default()
             };
             let renewals = Renewals::new(self.record.clone(), self.launch.clone(), order);
-            return Ok(Some(KeptProcesses { tree, checkpoint, state, renewals }));
+            return Ok(Suspension {
+                frozen_at,
+                kept: Some(KeptProcesses { tree, checkpoint, state, renewals }),
+            });
         }
         Err(SuspendError::Refused(refusals.pop().unwrap_or_default()))
     }
 
-    /// Returns the link to the helper, the locked file, and the order. After the inner error, saving less may work.
+    /// Has a new helper save the program. After the inner error, saving less may work.
     fn save(
         &self,
         program: &StartedProcess,
         cause: SuspendCause,
         keeps: Option<Saves>,
-    ) -> Result<Result<(Link, File, Order), String>, SuspendError> {
+    ) -> Result<Result<Saved, String>, SuspendError> {
         let prepare = || {
             let file = self.record.create_checkpoint(self.launch.owner.uid)?;
             // A signal that arrives during the commit is lost, so nothing slow is left for it.
@@ -123,6 +144,7 @@ impl Suspender {
             pipes: self.pipes,
             memory_limit_bytes: self.launch.setting.memory_limit_bytes(),
             precedes_reboot: cause == SuspendCause::Drain,
+            omits_input: false,
             keeps,
         };
         let order = Order {
@@ -137,11 +159,15 @@ impl Suspender {
             file,
             helper,
             began: Instant::now(),
+            frozen_at: None,
             is_committed: false,
             is_away: false,
         };
         match save::save(&link, &order, &mut destination, "") {
-            Ok(_) => Ok(Ok((link, destination.file, order))),
+            Ok(_) => {
+                let frozen_at = destination.frozen_at.unwrap_or_else(Instant::now);
+                Ok(Ok(Saved { link, checkpoint: destination.file, order, frozen_at }))
+            }
             Err(_) if destination.is_committed => Err(SuspendError::Interrupted),
             Err(failure) => {
                 let reason = failure.why.join("; ").chars().take(REASON_CHARS_MAX).collect();
@@ -173,6 +199,8 @@ struct RecordFile<'a> {
     file: File,
     helper: OwnedFd,
     began: Instant,
+    /// When the helper began to write.
+    frozen_at: Option<Instant>,
     is_committed: bool,
     is_away: bool,
 }
@@ -183,6 +211,7 @@ impl Destination for RecordFile<'_> {
     }
 
     fn reserve(&mut self, bytes: u64) -> io::Result<()> {
+        self.frozen_at.get_or_insert_with(Instant::now);
         let check = || check_checkpoint_size(&self.suspender.record, self.suspender.launch.owner.uid, bytes);
         // Another task may have passed the first check at the same time.
         check().and_then(|()| save::allocate(&self.file, bytes)).and_then(|()| check())
