@@ -98,7 +98,10 @@ impl Subject {
     /// Returns the commands of one round. They end with the program's status, and it writes its PID to `subject.pid`.
     /// It waits a moment for each line of input, and then for as long as the file `hold` exists.
     fn round(self) -> String {
-        let pause = "sleep 0.1 && while [ -e hold ] && read pid <subject.pid && [ -e /proc/$pid ]; do sleep 0.02; done";
+        // A child of a lost program can keep the input open.
+        let has_ended = "{ read pid <subject.pid && ! kill -0 $pid; } 2>/dev/null";
+        let pause =
+            format!("sleep 0.1 && while [ -e hold ] && ! {has_ended}; do sleep 0.02; done && ! {has_ended}");
         let program = |line: &str| format!("sh -c 'echo $$ >subject.pid; exec {line}'");
         match self {
             // Each line lets a case pass one of its pause points.
@@ -160,7 +163,7 @@ impl<'a> Run<'a> {
         let shell = Shell::on_disk(lab, &format!("{}-{interruption:?}-{number}", subject.name()));
         let script = format!(
             "exec </dev/null >/dev/null 2>&1; n=0\n\
-             until [ -e stop ]; do ({}) >>new.$n 2>&1; echo status $? >>new.$n; mv new.$n round.$n; n=$((n + 1)); done\n",
+             until [ -e stop ]; do rm -f subject.pid; ({}) >>new.$n 2>&1; echo status $? >>new.$n; mv new.$n round.$n; n=$((n + 1)); done\n",
             subject.round()
         );
         shell.write("rounds", &script);
@@ -320,6 +323,8 @@ const NOTICED: &[Noticed] = &[
         &[Interruption::Suspension, Interruption::Checkpoint, Interruption::Recovery],
         ", late",
     ),
+    // The file of a JVM's counters is only updated at home.
+    ("counters_of_a_java", &[Interruption::Migration, Interruption::Recovery], "counted"),
     // The resource usage of a child that has exited starts from zero, like CPU time.
     ("peak_memory_of_children", &[Interruption::Checkpoint], ">= MEMORY_MIB"),
     ("core_of", &[Interruption::Checkpoint], ">= MEMORY_MIB - 1"),

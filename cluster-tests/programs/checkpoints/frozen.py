@@ -6,6 +6,7 @@ import errno
 import fcntl
 import mmap
 import os
+import pathlib
 import resource
 import select
 import signal
@@ -158,6 +159,22 @@ def stopped() -> Check:
     assert os.waitpid(child, os.WNOHANG | os.WCONTINUED) == (0, 0)
     os.kill(child, signal.SIGCONT)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
+
+
+def masked() -> Check:
+    """Has a thread in a ppoll that blocks a signal which is pending for it."""
+    (reader, writer), results = os.pipe(), []
+    signal.signal(signal.SIGUSR2, lambda *_: None)
+    polled, everything = ctypes.create_string_buffer(struct.pack("ihh", reader, select.POLLIN, 0)), b"\xff" * 128
+    waiter = threading.Thread(target=lambda: results.append(LIBC.ppoll(polled, 1, None, everything)))
+    waiter.start()
+    while not pathlib.Path(f"/proc/self/task/{waiter.native_id}/syscall").read_text().startswith("271 "):
+        time.sleep(0.01)
+    signal.pthread_kill(waiter.ident or 0, signal.SIGUSR2)
+    yield
+    os.write(writer, b".")
+    waiter.join()
+    assert results == [1]
 
 
 def robust() -> Check:

@@ -34,7 +34,7 @@ pub(super) fn keep_all_but_memory() {
 }
 
 fn nothing_strands_a_job(shell: &Shell<'_>) {
-    let kinds = "private shared truncated threads locked timers unlinked";
+    let kinds = "private shared truncated threads locked masked timers unlinked";
     let script =
         format!("exec 3<list; MIB={} python3 frozen.py job {kinds}; cat <&3", by_tier(32, 1024, 1024));
     [("script", &*script), ("list", "first\n"), ("frozen.py", FROZEN)]
@@ -160,7 +160,7 @@ pub(super) fn through_failures() {
     let mut lab = cluster(1, NO_BALANCING);
     let shell = Shell::on_disk(&lab, "failures");
     let [(restored, _), (signalled, pid), (disturbed, its_pid), (orphaned, _), (lost, _), (drained, _)] = [
-        ("restored", ""),
+        ("restored", "masked"),
         ("signalled", ""),
         ("disturbed", ""),
         ("orphaned", "unsaved"),

@@ -25,6 +25,7 @@ use crate::back::staging::StagingMap;
 use crate::leave::deputize::ShadowThread;
 use crate::leave::robust_lists;
 use crate::process::batch::SyscallBatch;
+use crate::process::call_mask::restart_for_blocked_signals;
 use crate::process::call_site::SYSCALL_OPCODE;
 use crate::process::continuation::ContinuationCode;
 use crate::process::memory::open_memory;
@@ -178,6 +179,7 @@ pub fn restore_threads(
         let leader = unmap_reserved_region(image, restored.remove(0), reserved_region, waiter)?;
         restored.insert(0, leader);
     }
+    restored.iter().try_for_each(restart_for_blocked_signals)?;
     Ok(restored)
 }
 

@@ -15,6 +15,7 @@ use crate::leave::freeze::{FrozenProcess, FrozenThread};
 use crate::leave::home_settings::{HomeSetting, Probe};
 use crate::leave::timers;
 use crate::leave::waits::make_restart_portable;
+use crate::process::call_mask::keep_blocked_signals_out;
 use crate::process::call_site::RecoveryArea;
 use crate::process::memory::{open_memory, read_words};
 use crate::process::remote::Injector;
@@ -149,6 +150,9 @@ fn capture_with_obstacle(
         let blocked_calls = at_home.then_some(&frozen.blocked_calls);
         captured.remaining_timeout =
             make_restart_portable(&mut captured.registers, task.tid(), blocked_calls);
+        if at_home && signal.is_none() {
+            captured.registers = keep_blocked_signals_out(&task, captured.registers)?;
+        }
         captured.deadline = frozen.blocked_calls.deadline(task.tid());
         let mut remote = match injection {
             InjectionMethod::Recoverable(area) => Injector::with_recovery(waiter, task, area)?,

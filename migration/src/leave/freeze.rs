@@ -17,6 +17,7 @@ use self::stop_point::wait_for_stop;
 pub use self::timeouts::rest_of_sleep;
 use crate::back::timeouts::{TimedCall, tag_call_with_deadline};
 use crate::leave::waits::Waits;
+use crate::process::call_mask::restart_for_blocked_signals;
 use crate::process::call_site::{RecoveryArea, restart_spurious_eintr};
 use crate::process::remote::Injector;
 use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
@@ -134,6 +135,9 @@ impl FrozenProcess {
         for FrozenThread { task, signal } in self.threads {
             // Errors are ignored: a thread that has died need not be detached.
             waits.extend(restart_interrupted_call(self.pid, &task, &self.blocked_calls).unwrap_or_default());
+            if signal.is_none() {
+                let _ = restart_for_blocked_signals(&task);
+            }
             let _ = task.detach(signal.filter(|info| !info.is_fault()).map_or(0, |info| info.signo()));
         }
         waits

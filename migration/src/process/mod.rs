@@ -3,6 +3,7 @@
 
 pub mod batch;
 pub(crate) mod breakpoints;
+pub(crate) mod call_mask;
 pub mod call_site;
 pub mod continuation;
 pub mod deadline;

@@ -1,0 +1,48 @@
+//! Keeps a signal from ending a call whose own mask blocks it, as that of ppoll(2) or sigsuspend(2) can.
+//!
+//! A tracer cannot give a thread such a temporary mask back. The thread resumes with the program's own, under which the
+//! handler runs at once and the call would fail with EINTR. It starts again instead, as after SIGSTOP and SIGCONT.
+
+use machine::pid::LocalPid;
+use machine::procfs;
+use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, Registers};
+
+use crate::process::memory::{open_memory, read_words};
+use crate::process::tracee::{Stopped, TraceError};
+
+/// Applies [`keep_blocked_signals_out`] to a thread that is about to resume.
+pub(crate) fn restart_for_blocked_signals(task: &Stopped) -> Result<(), TraceError> {
+    let registers = task.registers()?;
+    let changed = keep_blocked_signals_out(task, registers)?;
+    if changed == registers { Ok(()) } else { task.set_registers(&changed) }
+}
+
+/// Returns the registers with which a stopped thread at home should resume, given the signals that are pending now.
+pub(crate) fn keep_blocked_signals_out(
+    task: &Stopped,
+    registers: Registers,
+) -> Result<Registers, TraceError> {
+    let tid = task.tid();
+    let Some(call_mask) = read_call_mask(tid, &registers) else { return Ok(registers) };
+    let sets = procfs::signals(tid).unwrap_or_default();
+    let delivered = sets.pending() & sets.caught & !task.signal_mask()?;
+    let is_spurious = delivered != 0 && delivered & !call_mask == 0;
+    Ok(if is_spurious { Registers { rax: ERESTARTNOINTR.cast_unsigned(), ..registers } } else { registers })
+}
+
+/// Returns the mask of an interrupted call, if it has one.
+fn read_call_mask(tid: LocalPid, registers: &Registers) -> Option<u64> {
+    let args = (registers.rax.cast_signed() == ERESTARTNOHAND).then(|| registers.arguments())?;
+    let read = |address: u64| {
+        let memory = (address != 0).then(|| open_memory(tid))?.ok()?;
+        read_words(&memory, address).ok().map(|[word]| word)
+    };
+    // The upper half of the number may hold a deadline.
+    read(match (registers.orig_rax & u64::from(u32::MAX)).cast_signed() {
+        libc::SYS_rt_sigsuspend => args[0],
+        libc::SYS_ppoll => args[3],
+        libc::SYS_epoll_pwait | libc::SYS_epoll_pwait2 => args[4],
+        libc::SYS_pselect6 => read(args[5])?,
+        _ => return None,
+    })
+}
