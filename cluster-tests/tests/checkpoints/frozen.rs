@@ -223,11 +223,7 @@ pub(super) fn through_failures() {
 
     // Only the shutdown has the time to save these.
     shell.run(REPLACE_DIRECTORY);
-    run_as(
-        User::Colleague,
-        &shell,
-        "python3 -c 'import socket; socket.create_connection((\"127.0.0.1\", 4713))'",
-    );
+    run_as(User::Colleague, &shell, r#"bash -c ": </dev/tcp/127.0.0.1/4713""#);
     shell.run(&format!("sh -ec 'echo third >>list; kill -TERM {pid}'"));
     shut_down(&lab);
     assert_eq!(proc_file(&lab, pid, "stat"), "");
