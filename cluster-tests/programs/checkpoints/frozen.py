@@ -16,10 +16,11 @@ import sys
 import threading
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 LIBC = ctypes.CDLL(None, use_errno=True)
 MIB = 1 << 20
+ONLY_SIGUSR2 = struct.pack("Q120x", 1 << signal.SIGUSR2 - 1)
 Check = Iterator[None]
 
 
@@ -161,20 +162,40 @@ def stopped() -> Check:
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
 
 
-def masked() -> Check:
-    """Has a thread in a ppoll that blocks a signal which is pending for it."""
-    (reader, writer), results = os.pipe(), []
+def with_blocked_signal(number: int, call: Callable[[], object]) -> threading.Thread:
+    """Starts a thread that waits in a call whose mask blocks SIGUSR2, and sends it that signal."""
     signal.signal(signal.SIGUSR2, lambda *_: None)
-    polled, everything = ctypes.create_string_buffer(struct.pack("ihh", reader, select.POLLIN, 0)), b"\xff" * 128
-    waiter = threading.Thread(target=lambda: results.append(LIBC.ppoll(polled, 1, None, everything)))
+    waiter = threading.Thread(target=call)
     waiter.start()
-    while not pathlib.Path(f"/proc/self/task/{waiter.native_id}/syscall").read_text().startswith("271 "):
+    while not pathlib.Path(f"/proc/self/task/{waiter.native_id}/syscall").read_text().startswith(f"{number} "):
         time.sleep(0.01)
     signal.pthread_kill(waiter.ident or 0, signal.SIGUSR2)
+    return waiter
+
+
+def masked() -> Check:
+    """Has threads in ppoll and epoll_pwait, which no signal may end."""
+    (reader, writer), poller, results = os.pipe(), select.epoll(), []
+    poller.register(reader, select.EPOLLIN)
+    polled, events = (ctypes.create_string_buffer(struct.pack("ihh4x", reader, select.POLLIN, 0)) for _ in range(2))
+    waiters = [
+        with_blocked_signal(271, lambda: results.append(LIBC.ppoll(polled, 1, None, ONLY_SIGUSR2))),
+        with_blocked_signal(281, lambda: results.append(LIBC.epoll_pwait(poller.fileno(), events, 1, -1, ONLY_SIGUSR2))),
+    ]
     yield
     os.write(writer, b".")
+    for waiter in waiters:
+        waiter.join()
+    assert results == [1, 1], results
+
+
+def awaiting() -> Check:
+    """Has a thread in sigsuspend, which only the test's SIGUSR1 ends."""
+    signal.signal(signal.SIGUSR1, lambda *_: None)
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+    waiter = with_blocked_signal(130, lambda: LIBC.sigsuspend(ONLY_SIGUSR2))
+    yield
     waiter.join()
-    assert results == [1]
 
 
 def robust() -> Check:

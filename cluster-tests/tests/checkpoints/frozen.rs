@@ -83,9 +83,9 @@ fn the_time_between_tries_counts(shell: &Shell<'_>) {
 }
 
 fn an_immobile_job_is_only_stopped(shell: &Shell<'_>) {
-    let (id, pid) = submit(shell, "", "job", "private stopped seccomp");
+    let (id, pid) = submit(shell, "", "job", "private stopped awaiting seccomp");
     assert_unsaved(shell, &id, "it is only stopped");
-    shell.run(&format!("kill -CONT {pid}"));
+    shell.run(&format!("sh -ec 'kill -CONT {pid}; kill -USR1 {pid}'"));
     assert!(proc_file(shell.lab, pid, "status").contains("tracing stop"));
     let (writer, _) = submit(shell, "", "writer", "seccomp long_write");
     assert_fails(shell, &format!("homing suspend {writer}"), 6, "a stop would cut short");
@@ -139,15 +139,16 @@ fn another_directory_holds_the_job(shell: &Shell<'_>) {
     let id = submit_in_directory(shell);
     suspend_and_kill(User::Worker, shell, &id);
     shell.run(REPLACE_DIRECTORY);
-    assert_fails(shell, &format!("homing resume {id}"), 6, "it is another directory");
-    shell.run("sh -ec 'rmdir work; mv moved work'");
+    assert_fails(shell, &format!("homing resume {id}"), 6, "work (it is not the one");
+    shell.run("sh -ec 'rmdir work; mv moved work; mv log old; cp old log'");
+    assert_fails(shell, &format!("homing resume {id}"), 6, "log (it is not the one");
+    shell.run("mv old log");
     assert_eq!(finish(shell, &id), "first");
 }
 
 /// Submits a job that later prints a file in its working directory.
 fn submit_in_directory(shell: &Shell<'_>) -> String {
-    let script =
-        "mkdir work; cd work; echo first >result; (cd ..; exec idle worker 1) >/dev/null; cat result";
+    let script = "mkdir work; cd work; echo first >result; (cd ..; exec idle worker 1 >>log); cat result";
     let id = shell.submit(&format!("--cpus 0 -- sh -c '{script}'"));
     shell.pid("worker");
     id

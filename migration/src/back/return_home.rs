@@ -179,7 +179,7 @@ pub fn restore_threads(
         let leader = unmap_reserved_region(image, restored.remove(0), reserved_region, waiter)?;
         restored.insert(0, leader);
     }
-    restored.iter().try_for_each(restart_for_blocked_signals)?;
+    restored.iter().try_for_each(|task| restart_for_blocked_signals(task, None))?;
     Ok(restored)
 }
 

@@ -150,8 +150,8 @@ fn capture_with_obstacle(
         let blocked_calls = at_home.then_some(&frozen.blocked_calls);
         captured.remaining_timeout =
             make_restart_portable(&mut captured.registers, task.tid(), blocked_calls);
-        if at_home && signal.is_none() {
-            captured.registers = keep_blocked_signals_out(&task, captured.registers)?;
+        if at_home {
+            captured.registers = keep_blocked_signals_out(&task, captured.registers, signal.as_ref())?;
         }
         captured.deadline = frozen.blocked_calls.deadline(task.tid());
         let mut remote = match injection {

@@ -1,5 +1,6 @@
 //! Stops all threads of a process with ptrace, and resumes them again.
 
+mod redelivery;
 mod stop_point;
 mod timeouts;
 mod transfers;
@@ -134,11 +135,15 @@ impl FrozenProcess {
         let mut waits = Vec::new();
         for FrozenThread { task, signal } in self.threads {
             // Errors are ignored: a thread that has died need not be detached.
+            let (tid, signal) = (task.tid(), signal.filter(|info| !info.is_fault()));
+            let task = match &signal {
+                Some(info) => redelivery::return_to_delivery(task, info)
+                    .unwrap_or_else(|_| Running::attached(tid).stopped()),
+                None => task,
+            };
             waits.extend(restart_interrupted_call(self.pid, &task, &self.blocked_calls).unwrap_or_default());
-            if signal.is_none() {
-                let _ = restart_for_blocked_signals(&task);
-            }
-            let _ = task.detach(signal.filter(|info| !info.is_fault()).map_or(0, |info| info.signo()));
+            let _ = restart_for_blocked_signals(&task, signal.as_ref());
+            let _ = task.detach(signal.map_or(0, |info| info.signo()));
         }
         waits
     }

@@ -5,27 +5,36 @@
 
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, Registers};
+use machine::sys::ptrace::{ERESTARTNOHAND, ERESTARTNOINTR, Registers, SigInfo};
+use machine::sys::signal::bit;
 
 use crate::process::memory::{open_memory, read_words};
 use crate::process::tracee::{Stopped, TraceError};
 
 /// Applies [`keep_blocked_signals_out`] to a thread that is about to resume.
-pub(crate) fn restart_for_blocked_signals(task: &Stopped) -> Result<(), TraceError> {
+pub(crate) fn restart_for_blocked_signals(task: &Stopped, held: Option<&SigInfo>) -> Result<(), TraceError> {
     let registers = task.registers()?;
-    let changed = keep_blocked_signals_out(task, registers)?;
-    if changed == registers { Ok(()) } else { task.set_registers(&changed) }
+    let changed = keep_blocked_signals_out(task, registers, held)?;
+    if changed == registers {
+        return Ok(());
+    }
+    // If the call's mask is still in force, a signal that only it unblocks would be delivered without ending the call.
+    task.set_signal_mask(task.signal_mask()?)?;
+    task.set_registers(&changed)
 }
 
-/// Returns the registers with which a stopped thread at home should resume, given the signals that are pending now.
+/// Returns the registers with which a stopped thread at home should resume, given the signals that are pending now and
+/// the one that it has stopped for.
 pub(crate) fn keep_blocked_signals_out(
     task: &Stopped,
     registers: Registers,
+    held: Option<&SigInfo>,
 ) -> Result<Registers, TraceError> {
     let tid = task.tid();
     let Some(call_mask) = read_call_mask(tid, &registers) else { return Ok(registers) };
     let sets = procfs::signals(tid).unwrap_or_default();
-    let delivered = sets.pending() & sets.caught & !task.signal_mask()?;
+    let delivered =
+        (sets.pending() | held.map_or(0, |info| bit(info.signo()))) & sets.caught & !task.signal_mask()?;
     let is_spurious = delivered != 0 && delivered & !call_mask == 0;
     Ok(if is_spurious { Registers { rax: ERESTARTNOINTR.cast_unsigned(), ..registers } } else { registers })
 }

@@ -61,8 +61,8 @@ pub(super) enum Obstacle {
     LockOfMapping,
     #[error("it has another inode now; SQLite refuses to write to such a database")]
     OtherInode,
-    #[error("it is another directory than the one that the program was using")]
-    OtherDirectory,
+    #[error("it is not the one that the program was using, but has taken its name")]
+    OtherFile,
 }
 
 impl From<Obstacle> for io::Error {

@@ -190,7 +190,7 @@ impl<'a> Restorer<'a> {
         lacking.extend(copied.map(|path| (path.clone(), Obstacle::OtherInode)));
         // A program can be restored in a copy of its directory, but a job continues where it was.
         if deleted == DeletedFiles::Needed && files.is_ok() {
-            lacking.extend(tree.replaced_directories().map(|path| (path.clone(), Obstacle::OtherDirectory)));
+            lacking.extend(tree.replaced_paths().map(|path| (path.clone(), Obstacle::OtherFile)));
         }
         doubts::check(lacking, guessed, |lacking| temporary::copy_deleted(tree, lacking))?;
         temporary::claim(tree);

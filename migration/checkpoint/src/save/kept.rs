@@ -48,6 +48,8 @@ enum Reply {
     Kept {
         memory_bytes: u64,
         reboot_obstacle: Option<String>,
+        /// Whether the checkpoint lacks input already.
+        is_disturbed: bool,
     },
     Disturbed,
     Changed(Option<String>),
@@ -89,15 +91,16 @@ impl KeptTree {
             changed_file: None,
             reboot_obstacle: None,
         };
-        tree.wait_until_kept(patience)?;
+        tree.is_disturbed = tree.wait_until_kept(patience)?;
         Ok(tree)
     }
 
-    fn wait_until_kept(&mut self, patience: Patience<'_>) -> io::Result<()> {
+    /// Returns whether the checkpoint lacks input already.
+    fn wait_until_kept(&mut self, patience: Patience<'_>) -> io::Result<bool> {
         match self.receive(patience)? {
-            Reply::Kept { memory_bytes, reboot_obstacle } => {
+            Reply::Kept { memory_bytes, reboot_obstacle, is_disturbed } => {
                 (self.memory_bytes, self.reboot_obstacle) = (memory_bytes, reboot_obstacle);
-                Ok(())
+                Ok(is_disturbed)
             }
             other => Err(unexpected(other)),
         }
@@ -126,9 +129,9 @@ impl KeptTree {
         let kept = self.wait_until_kept(patience);
         // All reports until here concern the old checkpoint.
         if is_replaced {
-            (self.is_disturbed, self.changed_file) = (false, None);
+            (self.is_disturbed, self.changed_file) = (!matches!(kept, Ok(false)), None);
         }
-        kept
+        kept.map(drop)
     }
 
     /// Reads what the helper has reported, without waiting.
@@ -305,7 +308,9 @@ impl Keeper {
         let measured = self.tree.frozen.keys().filter_map(|pid| ProcessMemory::measure(pid.get()));
         let memory_bytes = measured.map(|memory| memory.proportional_bytes).sum();
         let reboot_obstacle = self.saved.as_ref().and_then(|saved| saved.reboot_obstacle.clone());
-        link.send(&Reply::Kept { memory_bytes, reboot_obstacle }, None)?;
+        let is_disturbed =
+            self.saved.as_ref().is_some_and(|saved| has_new_input(&self.tree, &saved.description));
+        link.send(&Reply::Kept { memory_bytes, reboot_obstacle, is_disturbed }, None)?;
         Ok(released)
     }
 

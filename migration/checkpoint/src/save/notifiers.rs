@@ -85,7 +85,9 @@ pub(super) fn save_inotify(
     outsiders: &Outsiders,
 ) -> Result<Object, SaveError> {
     check_unshared(opened, outsiders)?;
-    if rustix::io::ioctl_fionread(duplicate(opened)?)? != 0 && !opened.omits_input {
+    // New input is reported by the name of a watched file.
+    let may_omit = opened.omits_input && opened.info.lines("inotify wd").next().is_some();
+    if rustix::io::ioctl_fionread(duplicate(opened)?)? != 0 && !may_omit {
         return Err(opened.obstacle("which has unread events"));
     }
     // A line is `inotify wd:HEX ino:HEX sdev:HEX mask:HEX ...`.

@@ -105,7 +105,7 @@ impl Keeper<'_> {
             Some(Wakeup::End(record.requested_attempt_end().unwrap_or(AttemptEnd::Signal(libc::SIGKILL))))
         } else if signals.shutdown_end().await.is_some() {
             Some(Wakeup::Discard(lost_in_shutdown()))
-        } else if ShutdownMark::beside(&self.launch.wardens).exists() {
+        } else if kept.renewals.note_shutdown(ShutdownMark::beside(&self.launch.wardens).exists()) {
             if is_alive && kept.state.unsaved_reason.is_none() {
                 kept.renewals.is_due_at_shutdown().then_some(Wakeup::Renew(Occasion::Shutdown))
             } else {

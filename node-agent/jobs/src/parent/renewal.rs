@@ -74,9 +74,15 @@ impl Renewals {
             && self.record.is_renewal_allowed()
     }
 
+    /// Notes whether the home is shutting down, and returns that. An agent that restarts cancels a shutdown.
+    pub(super) fn note_shutdown(&mut self, is_shutting_down: bool) -> bool {
+        self.shutdown_seen_at = is_shutting_down.then(|| self.shutdown_seen_at.unwrap_or_else(Instant::now));
+        is_shutting_down
+    }
+
     /// Returns whether a shutdown has saved the running tasks, which can still change files, or has had the time for that.
-    pub(super) fn is_due_at_shutdown(&mut self) -> bool {
-        self.shutdown_seen_at.get_or_insert_with(Instant::now).elapsed() > SHUTDOWN_DELAY_MAX
+    pub(super) fn is_due_at_shutdown(&self) -> bool {
+        self.shutdown_seen_at.is_some_and(|at| at.elapsed() > SHUTDOWN_DELAY_MAX)
             || self.record.is_renewal_allowed()
     }
 

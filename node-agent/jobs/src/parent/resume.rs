@@ -61,7 +61,7 @@ impl RestoreFailure {
         let RestoreError::GuessedFiles { receipt, .. } = error else { return shorten(error_chain(error)) };
         // The queue may cut off the end.
         let reason = format!(
-            "put these files right, or resume again in this boot to continue with them as they are: {error}"
+            "put these files right, requeue it, or resume again in this boot to continue with them as they are: {error}"
         );
         format!("{receipt}{RECEIPT_END}{}", shorten(reason))
     }
