@@ -6,6 +6,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::io;
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
@@ -23,7 +24,7 @@ use migration::process::memory::open_memory;
 use migration::process::tracee::{TraceError, Waiter};
 use migration::travel::image::Layout;
 use migration::travel::pages::PAGE;
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 
 use super::memory::{is_releasable, releasable_pages};
 use super::timers::PausedTimers;
@@ -150,8 +151,13 @@ impl Released {
             )));
         }
         let index = ContentIndex::new(areas);
-        let copy = |offset, block: &mut [u8]| {
+        let copy = |offset: u64, block: &mut [u8]| {
             file.read_exact_at(block, CONTENT_OFFSET + offset)?;
+            // Otherwise the page cache would take as much fresh memory as the processes.
+            if let Some(start) = offset.checked_sub(CACHED_BYTES.get()).filter(|_| offset % CACHED_BYTES == 0)
+            {
+                let _ = fadvise(file, start, Some(CACHED_BYTES), Advice::DontNeed);
+            }
             if content::digest(offset, block) != digests[to_usize(offset / BLOCK_BYTES)] {
                 return Err(io::Error::other(FormatError::DamagedBlock(CONTENT_OFFSET + offset)));
             }
@@ -272,6 +278,9 @@ fn unless_killed<T, E>(pid: LocalPid, result: Result<T, E>) -> Result<Option<T>,
         result => result.map(Some),
     }
 }
+
+/// How much of the file a refill leaves in the page cache behind it.
+const CACHED_BYTES: NonZeroU64 = NonZeroU64::new(16 * BLOCK_BYTES).unwrap();
 
 /// Fields of `/proc/PID/stat`; see proc_pid_stat(5).
 const ARGUMENTS_START_FIELD: usize = 48;
