@@ -19,7 +19,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         sides.extend(other.as_ref().map(|(other, _)| (other, &mut others)));
         sides.rotate_left(round % 2 * usize::from(other.is_some()));
         sides.into_iter().try_for_each(|(bench, cost)| cost.measure(bench, small_mib))?;
-        if round == 0 {
+        if round < 3 {
             large.measure(bench, 10 * small_mib)?;
         }
     }
