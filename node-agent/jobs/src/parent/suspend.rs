@@ -107,8 +107,10 @@ impl Suspender {
                         .ok_or(SuspendError::Interrupted);
                 }
             };
+            refusals.dedup();
+            let reason = refusals.join("; ").chars().take(REASON_CHARS_MAX).collect();
             let state = KeptTask {
-                unsaved_reason: (saves != Saves::Everything).then(|| refusals.pop().unwrap_or_default()),
+                unsaved_reason: (saves != Saves::Everything).then_some(reason),
                 is_only_stopped: saves == Saves::Nothing,
                 memory_bytes: Some(tree.memory_bytes).filter(|bytes| *bytes >= KEPT_BYTES_MIN).unwrap_or(0),
                 ..KeptTask::default()
