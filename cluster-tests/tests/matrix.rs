@@ -325,6 +325,8 @@ const NOTICED: &[Noticed] = &[
     ),
     // The file of a JVM's counters is only updated at home.
     ("counters_of_a_java", &[Interruption::Migration, Interruption::Recovery], "counted"),
+    // `smaps` shows the advice that a file mapping has got at a guest only once the process is at home.
+    ("advice_given_and", &[Interruption::Migration, Interruption::Recovery], ":"),
     // The resource usage of a child that has exited starts from zero, like CPU time.
     ("peak_memory_of_children", &[Interruption::Checkpoint], ">= MEMORY_MIB"),
     ("core_of", &[Interruption::Checkpoint], ">= MEMORY_MIB - 1"),

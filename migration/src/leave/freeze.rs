@@ -132,15 +132,16 @@ impl FrozenProcess {
     /// Either way, the next freeze finds their original deadlines.
     #[must_use]
     pub fn thaw_with_deadlines(self) -> Vec<TimedCall> {
-        let mut waits = Vec::new();
-        for FrozenThread { task, signal } in self.threads {
-            // Errors are ignored: a thread that has died need not be detached.
-            let (tid, signal) = (task.tid(), signal.filter(|info| !info.is_fault()));
-            let task = match &signal {
-                Some(info) => redelivery::return_to_delivery(task, info)
-                    .unwrap_or_else(|_| Running::attached(tid).stopped()),
-                None => task,
+        // Errors are ignored: a thread that has died need not be detached.
+        let prepare =
+            |FrozenThread { task, signal }: FrozenThread| match signal.filter(|info| !info.is_fault()) {
+                Some(info) => Some((redelivery::return_to_delivery(task, &info).ok()?, Some(info))),
+                None => Some((task, None)),
             };
+        // A thread that ran meanwhile could send or discard the signal that a redelivery waits for.
+        let threads: Vec<(Stopped, Option<SigInfo>)> = self.threads.into_iter().filter_map(prepare).collect();
+        let mut waits = Vec::new();
+        for (task, signal) in threads {
             waits.extend(restart_interrupted_call(self.pid, &task, &self.blocked_calls).unwrap_or_default());
             let _ = restart_for_blocked_signals(&task, signal.as_ref());
             let _ = task.detach(signal.map_or(0, |info| info.signo()));

@@ -22,8 +22,10 @@ pub(super) fn return_to_delivery(task: Stopped, info: &SigInfo) -> Result<Stoppe
     let Some(carrier) = CARRIERS.into_iter().find(|number| !in_set(pending, *number)) else {
         return Ok(task);
     };
+    if signal::tkill(tid, carrier).is_err() {
+        return Ok(task);
+    }
     task.set_signal_mask(!bit(carrier))?;
-    signal::tkill(tid, carrier).map_err(|_| TraceError::Died(tid))?;
     let (mut running, mut has_got_stop) = (task.resume(ResumeMode::Cont, 0)?, false);
     let task = loop {
         match next_stop(tid)? {
@@ -55,7 +57,7 @@ fn next_stop(tid: LocalPid) -> Result<Event, TraceError> {
     }
 }
 
-const CARRIERS: [i32; 3] = [libc::SIGURG, libc::SIGWINCH, libc::SIGCHLD];
+const CARRIERS: [i32; 3] = [libc::SIGWINCH, libc::SIGURG, libc::SIGCHLD];
 
 const POLL_INTERVAL: Duration = Duration::from_micros(50);
 
