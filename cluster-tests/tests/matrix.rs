@@ -96,7 +96,7 @@ impl Subject {
     }
 
     /// Returns the commands of one round. They end with the program's status, and it writes its PID to `subject.pid`.
-    /// It waits a moment for each line of input, and then for as long as the file `hold` exists.
+    /// The program waits 0.1 s for each line of input, and then for as long as the file `hold` exists.
     fn round(self) -> String {
         // A child of a lost program can keep the input open.
         let has_ended = "{ read pid <subject.pid && ! kill -0 $pid; } 2>/dev/null";

@@ -74,7 +74,7 @@ pub struct KeptTree {
     pub is_disturbed: bool,
     /// A change of a file for which a restore would be refused.
     pub changed_file: Option<String>,
-    /// What the checkpoint lacks that a reboot would delete.
+    /// Describes a temporary file that is not in the checkpoint, and that a reboot would delete.
     pub reboot_obstacle: Option<String>,
 }
 
@@ -106,7 +106,7 @@ impl KeptTree {
         }
     }
 
-    /// Has the helper look for input and changed files now.
+    /// Asks the helper to check for new input and changed files now.
     ///
     /// # Errors
     /// Fails if the helper has gone.

@@ -166,7 +166,7 @@ pub(super) fn check_locks_of_mappings(
     members: &[LocalPid],
 ) -> Result<BTreeSet<usize>, SaveError> {
     let mapped: HashMap<_, _> = files.mapped().collect();
-    // In a PID namespace, it omits a lock of flock(2) whose taker has exited.
+    // In a PID namespace, `/proc/locks` omits a lock of flock(2) whose taker has exited.
     let hides_locks = fs::metadata("/proc/self/ns/pid")?.ino() != INITIAL_PID_NAMESPACE;
     let has_flock = |file: &&MappedFile<'_>| hides_locks && file.has_flock();
     let mut hidden: HashMap<usize, _> =

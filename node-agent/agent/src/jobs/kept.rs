@@ -32,7 +32,7 @@ struct Attempt {
     frozen: Option<StartedProcess>,
     /// The time limit that the parent has been told to enforce during the suspension, if it has been told anything.
     time_rule: Option<(bool, Option<u64>)>,
-    /// Whether the parent has been allowed to renew the checkpoint, if it has been told anything.
+    /// The permission to renew the checkpoint that was last written to the record.
     may_renew: Option<bool>,
 }
 

@@ -21,7 +21,7 @@ use crate::launch::Launch;
 use crate::quota::check_checkpoint_size;
 use crate::record::TaskRecord;
 
-/// Decides when a checkpoint is renewed, and keeps the record's word on it current.
+/// Decides when a checkpoint is renewed, and records whether it is usable.
 #[derive(Debug)]
 pub(super) struct Renewals {
     record: TaskRecord,

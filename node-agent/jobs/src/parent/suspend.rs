@@ -45,7 +45,7 @@ pub(super) enum SuspendError {
 
 /// A program that has been suspended.
 pub(super) struct Suspension {
-    /// It has run until then, also between the tries.
+    /// When the program was frozen for the last time. It has run between the earlier tries.
     pub(super) frozen_at: Instant,
     /// Its processes, unless they have been killed or cannot run any more.
     pub(super) kept: Option<KeptProcesses>,
@@ -124,7 +124,7 @@ impl Suspender {
         Err(SuspendError::Refused(refusals.pop().unwrap_or_default()))
     }
 
-    /// Has a new helper save the program. After the inner error, saving less may work.
+    /// Starts a helper that saves the program. After the inner error, saving less may work.
     fn save(
         &self,
         program: &StartedProcess,
