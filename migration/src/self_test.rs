@@ -24,7 +24,7 @@ use crate::leave::deputize::{ShadowThread, turn_into_deputy};
 use crate::leave::freeze::{FreezeError, FrozenProcess};
 use crate::process::call_site::RecoveryArea;
 use crate::process::reserved_region::ReservedRegion;
-use crate::process::tracee::{TraceError, Waiter};
+use crate::process::tracee::{Running, TraceError, Waiter, kill_tracee};
 use crate::travel::image::{Backing, Layout, ProcessImage};
 use crate::travel::layout::{self, InspectedAt};
 use crate::travel::pages::PageRun;
@@ -160,10 +160,12 @@ fn build_body(
         image.map_or((STUB_PID, Layout::default()), |image| (image.pid, image.layout.clone()));
     let reserved_region = ReservedRegion::find(&layout).ok_or(SelfTestError::AddressSpaceFull)?;
     let stub = Stub::build(family, waiter, pid, layout, reserved_region, None)?;
-    if let Some(image) = image {
-        // The body is killed together with its family.
-        Body::from_stub(stub, image, (filter, None), family, waiter)?;
-    }
+    let outer_pid = stub.outer_pid;
+    let built = image.map(|image| Body::from_stub(stub, image, (filter, None), family, waiter)).transpose();
+    // A tracee that dies with its family would stay a zombie until this process exits.
+    kill_tracee(outer_pid);
+    while waiter.wait_event(&Running::attached(outer_pid)).is_ok() {}
+    built?;
     Ok(())
 }
 

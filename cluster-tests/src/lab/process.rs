@@ -143,9 +143,10 @@ pub(super) fn processes_under(init: u32) -> Result<Vec<u32>, LabError> {
 pub(super) fn inner_processes(init: u32) -> Result<Vec<u32>, LabError> {
     let init_namespace = pid_namespace(init).map_err(|source| LabError::Process { pid: init, source })?;
     let is_inner = |&pid: &u32| {
+        // A process that is reaped meanwhile has no ancestors, so the last check must fail for it.
         pid_namespace(pid).is_ok_and(|namespace| namespace != init_namespace)
-            && inner_pid(pid).is_some_and(|number| number != 1)
             && !belongs_to_trial(pid)
+            && inner_pid(pid).is_some_and(|number| number != 1)
     };
     Ok(processes_under(init)?.into_iter().filter(is_inner).collect())
 }
