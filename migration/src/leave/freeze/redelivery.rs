@@ -63,11 +63,43 @@ const POLL_INTERVAL: Duration = Duration::from_micros(50);
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
     use std::os::unix::process::ExitStatusExt;
     use std::process::{Command, Stdio};
 
     use super::*;
+    use crate::leave::freeze::{FrozenProcess, FrozenThread};
+    use crate::leave::waits::Waits;
     use crate::process::tracee::Running;
+
+    /// Ignoring a signal discards it in all threads, so a leader that ran first would leave the thaw waiting for ever.
+    #[test]
+    fn no_thread_can_discard_the_signal_that_a_thaw_waits_for() {
+        let script = "import os, signal, threading
+threading.Thread(target=lambda: os._exit(len(os.read(0, 1)))).start()
+os.write(1, b'.')
+while True: signal.signal(signal.SIGWINCH, signal.SIG_IGN)";
+        let mut command = Command::new("python3");
+        let mut child =
+            command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let pid = LocalPid::new(child.id());
+        let other = procfs::threads(pid).unwrap().into_iter().find(|tid| *tid != pid).unwrap();
+        let stop = |running: Running| next_stop(running.tid()).map(|_| running.stopped()).unwrap();
+        for _ in 0..50 {
+            let blocked_calls = Waits::read(pid);
+            let [leader, reader] = [pid, other].map(|tid| Running::seize(tid, 0).unwrap());
+            leader.interrupt().unwrap();
+            let leader = FrozenThread { task: stop(leader), signal: None };
+            signal::tkill(other, libc::SIGPIPE).unwrap();
+            let task = stop(reader);
+            let signal = Some(task.signal_info().unwrap());
+            let reader = FrozenThread { task: stop(task.resume_to_stop().unwrap()), signal };
+            FrozenProcess { pid, threads: vec![leader, reader], blocked_calls }.thaw();
+        }
+        assert_eq!(procfs::status_value(&other.to_string(), "SigBlk").unwrap(), "0".repeat(16));
+        assert!(child.wait().unwrap().success());
+    }
 
     #[test]
     fn a_signal_keeps_its_sender() {
