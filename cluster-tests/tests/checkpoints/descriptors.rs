@@ -46,6 +46,8 @@ pub(super) fn a_lock_is_kept_until_a_reboot() {
     shell.stop();
     for id in [&locker, &holder] {
         wait_until(&lab, "the hold", || note(&lab, id).contains("the program held its lock"));
+        // No command has shown the reason yet.
+        assert_fails(&shell, &format!("homing resume {id}"), 6, "the program held its lock");
         shell.run(&format!("homing resume {id}"));
     }
     assert_eq!([locker, holder, urgent].map(|id| shell.wait(&id)), [0; 3]);

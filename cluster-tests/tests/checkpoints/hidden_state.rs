@@ -56,7 +56,26 @@ pub(super) fn shared() {
     named_memory(&with_script(&lab, "memory"));
     read_only_semaphore(&with_script(&lab, "sealed"));
     semaphores(&with_script(&lab, "semaphores"));
+    a_removed_object_needs_consent(&Shell::new(&lab, "removed"));
     semaphores_of_another_user(&with_script(&lab, "foreign"));
+}
+
+fn a_removed_object_needs_consent(shell: &Shell<'_>) {
+    let kinds = [
+        ("sem", "-s", "semop $id = semget(0, 1, 0600), pack q(s3), 0, 1, 0"),
+        ("msg", "-q", "msgsnd $id = msgget(0, 0600), pack(q(l! a), 1, 1), 0"),
+    ];
+    for (name, flag, create) in kinds {
+        let script = format!("{create} or die; system qq(echo $id >id); exec qw(idle {name} 1)");
+        shell.write("script", &script);
+        let running = shell.start("perl script </dev/null");
+        shell.pid(name);
+        stop(shell, running, name);
+        shell.run(&format!("ipcrm {flag} {}", shell.read("id").trim()));
+        assert_fails(shell, &format!("homing restore {name}"), 125, &format!("sysvipc/{name} (a System V"));
+    }
+    shell.stop();
+    shell.run("homing restore --ignore-missing msg");
 }
 
 fn named_memory(shell: &Shell<'_>) {

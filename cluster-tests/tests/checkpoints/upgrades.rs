@@ -8,7 +8,7 @@ use cluster_tests::upgrade::Installation;
 
 use super::commands::stop;
 use super::jobs::wait_for_state;
-use super::{assert_unsaved_and_resume, attempt};
+use super::{assert_fails, assert_unsaved_and_resume, attempt};
 use crate::workers::programs;
 use crate::workers::shell::Shell;
 
@@ -23,9 +23,12 @@ pub(super) fn from_another_version(release: &Path) {
     shell.write("script", "echo before; idle $1 4; echo after");
     let [early, late] = ["early", "late"].map(|name| shell.submit(&format!("--cpus 0 -- sh script {name}")));
     let program = shell.start("sh script program </dev/null >output 2>&1");
-    let _ = ["early", "late", "program"].map(|name| shell.pid(name));
+    shell.run("mkfifo input");
+    let (_writer, piped) = (shell.start("sleep 600 >input"), shell.start("idle piped 1 <input"));
+    let _ = ["early", "late", "program", "piped"].map(|name| shell.pid(name));
     if can_save {
         stop(&shell, program, "saved");
+        stop(&shell, piped, "piped");
         shell.run(&format!("homing suspend {early}"));
     }
     installation.upgrade(&lab);
@@ -47,5 +50,6 @@ pub(super) fn from_another_version(release: &Path) {
     if can_save {
         shell.run("homing restore saved");
         assert_eq!(shell.read("output"), "before\nafter\n");
+        assert_fails(&shell, "homing restore piped", 0, "has not recorded whether that was a pipe");
     }
 }

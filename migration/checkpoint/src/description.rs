@@ -17,6 +17,7 @@ use migration::vdso;
 use serde::{Deserialize, Serialize};
 
 use crate::listing::Listing;
+use crate::system_v::IpcObject;
 
 mod check;
 mod network;
@@ -81,6 +82,9 @@ pub struct Description {
     /// The mapped files with a lock that one of the tree's mappings may or may not have held.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) doubtful_locks: Vec<SavedPath>,
+    /// The System V objects that the tree is known or likely to use.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) ipc_objects: Vec<IpcObject>,
 }
 
 /// The owner, group and mode of a file when it was saved.
@@ -619,6 +623,12 @@ impl Description {
     #[must_use]
     pub fn has_own_input(&self) -> bool {
         !self.open_files.iter().any(|open| open.object == Object::Stream(0))
+    }
+
+    /// Returns whether the tree's standard input led out of it, and the checkpoint does not say whether to a terminal.
+    #[must_use]
+    pub fn has_unknown_input(&self) -> bool {
+        self.is_format_1() && !self.has_own_input()
     }
 
     pub(crate) fn is_format_1(&self) -> bool {

@@ -27,6 +27,7 @@ pub mod restore;
 pub mod save;
 pub mod skeleton;
 mod socket_options;
+mod system_v;
 mod tcp;
 mod terminal;
 mod unlinked;

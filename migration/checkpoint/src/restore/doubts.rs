@@ -14,7 +14,7 @@ use crate::restore::{JOURNAL_PREFIX, RestoreError};
 /// What a restore does about entries that the tree may need, and that cannot be created again completely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GuessedFiles<'a> {
-    /// It fails with [`RestoreError::GuessedFiles`].
+    /// It fails with [`RestoreError::GuessedFiles`]. The receipt covers no lock, because the user may never read that error.
     Refuse,
     /// It fails unless the error with this receipt has reported them all in this boot.
     OmitReported(&'a str),
@@ -63,6 +63,15 @@ pub(super) enum Obstacle {
     OtherInode,
     #[error("it is not the one that the program was using, but has taken its name")]
     OtherFile,
+    #[error("a System V object that the program has used is gone, and another may get its ID")]
+    IpcObject,
+}
+
+impl Obstacle {
+    /// Returns whether no file can show the user what another program has done meanwhile.
+    fn is_invisible(self) -> bool {
+        matches!(self, Obstacle::Unlocked | Obstacle::LockOfMapping)
+    }
 }
 
 impl From<Obstacle> for io::Error {
@@ -119,6 +128,9 @@ pub(super) fn check(
             if applies || is_reported(&word) {
                 words.push(word);
             }
+        }
+        if guessed == GuessedFiles::Refuse && only.is_some_and(Obstacle::is_invisible) {
+            continue;
         }
         // All other entries exist by now, so a later try lacks hardly any that this one does not.
         receipt.extend(if words.len() > RECEIPT_WORDS_MAX || is_reported(&any) { vec![any] } else { words });
@@ -190,6 +202,18 @@ mod tests {
         let (_, receipt) = refusal(&paths(2), GuessedFiles::Refuse).unwrap();
         let is_refused = |count| refusal(&paths(count), GuessedFiles::OmitReported(&receipt)).is_some();
         assert_eq!([1, 2, 3].map(is_refused), [false, false, true]);
+    }
+
+    #[test]
+    fn consent_to_a_lost_lock_needs_a_report_that_the_user_has_asked_for() {
+        let paths = paths(1);
+        let receipt = |guessed| match check([(&paths[0], Obstacle::Unlocked)], guessed) {
+            Err(RestoreError::GuessedFiles { receipt, .. }) => Some(receipt),
+            other => other.map(|()| None).unwrap(),
+        };
+        let unseen = receipt(GuessedFiles::Refuse).unwrap();
+        let seen = receipt(GuessedFiles::OmitReported(&unseen)).unwrap();
+        assert_eq!(receipt(GuessedFiles::OmitReported(&seen)), None);
     }
 
     #[test]

@@ -25,6 +25,7 @@ use crate::file::{CheckpointFile, FormatError};
 use crate::link::Link;
 use crate::mounts::HiddenFiles;
 use crate::skeleton::{Plan, Skeleton};
+use crate::system_v;
 use doubts::Obstacle;
 use files::Files;
 use open_files::{MappedOpenFiles, OpenFiles};
@@ -186,6 +187,8 @@ impl<'a> Restorer<'a> {
         let locked = files.iter().flat_map(|_| tree.locked_files());
         lacking.extend(locked.map(|path| (path.clone(), Obstacle::Unlocked)));
         lacking.extend(tree.doubtful_locks.iter().map(|path| (path.clone(), Obstacle::LockOfMapping)));
+        lacking
+            .extend(system_v::tables_with_losses(tree).into_iter().map(|path| (path, Obstacle::IpcObject)));
         let copied = files.iter().flat_map(|_| locks::with_other_inodes(tree));
         lacking.extend(copied.map(|path| (path.clone(), Obstacle::OtherInode)));
         // A program can be restored in a copy of its directory, but a job continues where it was.

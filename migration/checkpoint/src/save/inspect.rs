@@ -26,11 +26,11 @@ use super::semaphores::SemaphoreSets;
 use super::temporary::History;
 use super::tree::{FrozenTree, Member};
 use super::{Order, SaveError, credentials, locks, memory, process, ptracers};
-use crate::THREADS_MAX;
 use crate::caller::Mounts;
 use crate::content::{Store, Stores};
 use crate::description::{Area, AreaOwner, Description, Life, Origin, Process, RunningProcess};
 use crate::skeleton::is_in_restored_namespace;
+use crate::{THREADS_MAX, system_v};
 
 /// All that is needed to write a checkpoint of a frozen tree.
 #[derive(Debug)]
@@ -115,6 +115,7 @@ pub(super) fn inspect(
     let mut doubtful = locks::check_locks_of_mappings(&files, &description, &live)?;
     doubtful.extend(locks::join_mappings(tree, &mut description)?);
     description.doubtful_locks = doubtful.into_iter().map(|file| files.name(file)).collect();
+    description.ipc_objects = system_v::find_used(&description, &live);
     let anonymous_files = files.anonymous_memory().collect();
     let outputs = files.save(&mut description, &mut stores, &outsiders)?;
     check_fired_epoll_entries(&description)?;

@@ -27,6 +27,7 @@ pub mod range_lock;
 pub mod readiness;
 pub mod scheduling;
 pub mod seccomp;
+pub mod semaphore;
 pub mod signal;
 pub mod sockopt;
 pub mod spawn;

@@ -64,6 +64,14 @@ pub(crate) fn restore_program(common: &CommonArgs, args: &RestoreArgs) -> Result
         .map_err(|error| error.to_failure(&what))?;
     if args.stdin {
         warn_of_input(common, tree);
+    } else if tree.has_unknown_input() {
+        let why =
+            "release 0.3.0 has not recorded whether that was a pipe; if so, the program has lost its rest";
+        let warning = Failure::new(ExitCode::Done, "the program reads this command's standard input", why);
+        warn(
+            common,
+            &warning.with_advice("give it the input that it has yet to read; --stdin confirms that"),
+        );
     }
     let program = start(common, restorer, origin, &link, &what)
         .inspect_err(|_| keeper::abandon(&link))

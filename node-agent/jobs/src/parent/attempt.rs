@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use checkpoint::restore::GuessedFiles;
-use cluster::queue::{AttemptEnd, KeptTask};
+use cluster::queue::{AttemptEnd, KeptTask, SuspendCause};
 use futures::future::join_all;
 use machine::clock::unix_ms;
 use machine::losses::LossReportFile;
@@ -151,8 +151,12 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
             return None;
         }
         // A failure holds the job, so a further try shows that its owner has released it.
-        let guessed =
-            earlier.guesses_receipt.as_deref().map_or(GuessedFiles::Refuse, GuessedFiles::OmitReported);
+        let is_requested = earlier.resume_error.is_some() || earlier.cause == SuspendCause::Request;
+        let guessed = if is_requested {
+            GuessedFiles::OmitReported(earlier.guesses_receipt.as_deref().unwrap_or_default())
+        } else {
+            GuessedFiles::Refuse
+        };
         let resumed = async {
             let writers = OutputWriter::continuing_pair(self.pinned_record.dir())?;
             Ok((Resumption { record, lock, launch, parent, cgroup, guessed }.resume(signals).await?, writers))

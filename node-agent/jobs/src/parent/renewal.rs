@@ -16,9 +16,8 @@ use checkpoint::save::kept::{KeptTree, Patience};
 use checkpoint::save::{self, Destination, Order};
 use cluster::queue::UnusableCheckpoint;
 
-use super::suspend::{REASON_CHARS_MAX, patience};
+use super::suspend::{allocate_within_share, patience, shorten_reason};
 use crate::launch::Launch;
-use crate::quota::check_checkpoint_size;
 use crate::record::TaskRecord;
 
 /// Decides when a checkpoint is renewed, and records whether it is usable.
@@ -112,7 +111,7 @@ impl Renewals {
                 Some(refusal) => format!("{cause}, and it cannot be saved again: {refusal}"),
                 None => cause.clone(),
             };
-            let reason = reason.chars().take(REASON_CHARS_MAX).collect();
+            let reason = shorten_reason(&reason);
             UnusableCheckpoint { reason, is_renewal_refused: self.refusal.is_some() }
         });
         if unusable != self.recorded && self.record.set_unusable_checkpoint(unusable.as_ref()).is_ok() {
@@ -228,8 +227,7 @@ impl Destination for NextCheckpoint<'_> {
 
     fn reserve(&mut self, bytes: u64) -> io::Result<()> {
         let Renewal { record, launch, .. } = self.renewal;
-        let check = || check_checkpoint_size(record, launch.owner.uid, self.old_bytes + bytes);
-        check().and_then(|()| save::allocate(&self.file, bytes)).and_then(|()| check())
+        allocate_within_share(record, launch, &self.file, bytes, self.old_bytes)
     }
 
     fn poll(&mut self, _: Option<Progress>) -> io::Result<()> {

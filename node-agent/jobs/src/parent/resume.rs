@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep};
 use super::link::Link;
 use super::signals::ParentSignals;
 use super::spawn::{RunningProgram, enter_cgroup, pipe_owned_by, register_outputs};
-use super::suspend::{REASON_CHARS_MAX, transfer_timeout};
+use super::suspend::{shorten_reason, transfer_timeout};
 use crate::launch::Launch;
 use crate::limits;
 use crate::record::{Mark, RecordLock, StartedProcess, TaskRecord};
@@ -57,13 +57,14 @@ impl RestoreFailure {
 
     /// Returns the restorer's message for an error.
     fn encode(error: &RestoreError) -> String {
-        let shorten = |reason: String| reason.chars().take(REASON_CHARS_MAX).collect::<String>();
-        let RestoreError::GuessedFiles { receipt, .. } = error else { return shorten(error_chain(error)) };
+        let RestoreError::GuessedFiles { receipt, .. } = error else {
+            return shorten_reason(&error_chain(error));
+        };
         // The queue may cut off the end.
         let reason = format!(
             "put these files right, requeue it, or resume again in this boot to continue with them as they are: {error}"
         );
-        format!("{receipt}{RECEIPT_END}{}", shorten(reason))
+        format!("{receipt}{RECEIPT_END}{}", shorten_reason(&reason))
     }
 
     fn decode(message: &str) -> RestoreFailure {

@@ -108,7 +108,7 @@ impl Suspender {
                 }
             };
             refusals.dedup();
-            let reason = refusals.join("; ").chars().take(REASON_CHARS_MAX).collect();
+            let reason = shorten_reason(&refusals.join("; "));
             let state = KeptTask {
                 unsaved_reason: (saves != Saves::Everything).then_some(reason),
                 is_only_stopped: saves == Saves::Nothing,
@@ -172,7 +172,7 @@ impl Suspender {
             }
             Err(_) if destination.is_committed => Err(SuspendError::Interrupted),
             Err(failure) => {
-                let reason = failure.why.join("; ").chars().take(REASON_CHARS_MAX).collect();
+                let reason = shorten_reason(&failure.why.join("; "));
                 // If it came home just now, the next try would save less than it could.
                 if destination.is_away { Err(SuspendError::Refused(reason)) } else { Ok(Err(reason)) }
             }
@@ -214,9 +214,8 @@ impl Destination for RecordFile<'_> {
 
     fn reserve(&mut self, bytes: u64) -> io::Result<()> {
         self.frozen_at.get_or_insert_with(Instant::now);
-        let check = || check_checkpoint_size(&self.suspender.record, self.suspender.launch.owner.uid, bytes);
-        // Another task may have passed the first check at the same time.
-        check().and_then(|()| save::allocate(&self.file, bytes)).and_then(|()| check())
+        let Suspender { record, launch, .. } = self.suspender;
+        allocate_within_share(record, launch, &self.file, bytes, 0)
     }
 
     fn poll(&mut self, _: Option<Progress>) -> io::Result<()> {
@@ -241,6 +240,24 @@ impl Destination for RecordFile<'_> {
     }
 }
 
+/// Allocates `bytes` for a checkpoint, if its user's share has room for those and for `other_bytes` of the same task.
+pub(super) fn allocate_within_share(
+    record: &TaskRecord,
+    launch: &Launch,
+    file: &File,
+    bytes: u64,
+    other_bytes: u64,
+) -> io::Result<()> {
+    let check = || check_checkpoint_size(record, launch.owner.uid, bytes + other_bytes);
+    // Another task may have passed the first check at the same time.
+    check().and_then(|()| save::allocate(file, bytes)).and_then(|()| check())
+}
+
+/// Cuts a reason to the length that a record takes.
+pub(super) fn shorten_reason(reason: &str) -> String {
+    reason.chars().take(REASON_CHARS_MAX).collect()
+}
+
 /// Returns a check that fails once a step which begins now has taken too long, or the attempt is to be stopped.
 pub(super) fn patience(record: &TaskRecord, launch: &Launch) -> impl Fn() -> io::Result<()> + Send + use<> {
     let (record, timeout, began) = (record.clone(), transfer_timeout(launch), Instant::now());
@@ -262,4 +279,4 @@ const TRANSFER_TIMEOUT_MIN: Duration = Duration::from_secs(600);
 /// The memory from which frozen processes keep a part of their reservation.
 const KEPT_BYTES_MIN: u64 = 16 << 20;
 
-pub(super) const REASON_CHARS_MAX: usize = 1000;
+const REASON_CHARS_MAX: usize = 1000;
