@@ -5,9 +5,10 @@ use machine::file_system::{Capability, FileSystem};
 use machine::pid::LocalPid;
 use machine::procfs::{self, FdInfo};
 use machine::sys::kcmp;
-use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, makedev, statx};
 use rustix::time::{ClockId, clock_gettime};
 
+use super::streams::StreamKind;
 use super::undo_log::{Descriptor, FileState, FileTime, Files};
 use crate::deputy::memory::mounts::Mounts;
 
@@ -52,6 +53,21 @@ impl Files for HomeFiles {
         })
     }
 
+    fn stream_kind(&mut self, descriptor: Descriptor) -> Option<StreamKind> {
+        let flags = FdInfo::read(descriptor.pid, descriptor.fd).ok()?.flags()?;
+        let stat = statx(CWD, descriptor.link(), AtFlags::STATX_DONT_SYNC, StatxFlags::BASIC_STATS).ok()?;
+        let pipe = StreamKind::Pipe(makedev(stat.stx_dev_major, stat.stx_dev_minor), stat.stx_ino);
+        match FileType::from_raw_mode(stat.stx_mode.into()) {
+            _ if flags & libc::O_ACCMODE != libc::O_WRONLY => None,
+            FileType::Fifo => Some(pipe),
+            FileType::CharacterDevice if (stat.stx_rdev_major, stat.stx_rdev_minor) == NULL_DEVICE => {
+                Some(pipe)
+            }
+            FileType::RegularFile => self.inspect(descriptor).map(|_| StreamKind::File),
+            _ => None,
+        }
+    }
+
     fn is_same(&mut self, one: Descriptor, other: Descriptor) -> bool {
         kcmp::may_be_same_file((one.pid.get(), one.fd), (other.pid.get(), other.fd))
     }
@@ -80,3 +96,5 @@ impl Files for HomeFiles {
 
 /// A process with more descriptors is taken to have a lock, because the search would hold up its family.
 const SEARCHED_DESCRIPTORS_MAX: usize = 1024;
+
+const NULL_DEVICE: (u32, u32) = (1, 3);

@@ -9,12 +9,14 @@ mod operation;
 mod rehearsal;
 mod replay;
 mod rewind;
+mod streams;
 #[cfg(test)]
 mod tests;
 mod undo_log;
 
 use std::collections::{BTreeMap, HashMap};
 
+use bytes::Bytes;
 use machine::pid::LocalPid;
 use migration::process::deadline::is_interruption;
 use migration::travel::image::{Backing, FamilyImage, Vma};
@@ -41,9 +43,7 @@ pub enum Uncovered {
     UndoFailed,
     #[error("its user cannot read a file to which it has appended since its recovery point")]
     UnreadableOutput,
-    #[error(
-        "it has appended to a file since its recovery point, and has memory that other processes can use"
-    )]
+    #[error("it has written output since its recovery point, and has memory that other processes can use")]
     SharedMemory,
 }
 
@@ -71,10 +71,12 @@ struct LastCall {
     has_changed: bool,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Pending {
     name: &'static str,
     outcome: Outcome,
+    /// The buffer of a write to a stream.
+    offered: Option<Bytes>,
 }
 
 /// The meaning of a result. Numbers are indices in the [`UndoLog`].
@@ -87,7 +89,11 @@ enum Outcome {
     Advances(usize),
     Seeks(usize),
     Lists(usize),
-    Appends(usize),
+    /// A write to the end of a file that a replay can read, to a stream, or both.
+    Writes {
+        file: Option<usize>,
+        stream: Option<usize>,
+    },
     Opens(LocalPid),
 }
 
@@ -148,6 +154,12 @@ impl<F: Files> Coverage<F> {
         self.log.has_appends()
     }
 
+    /// Returns whether the family has written to a pipe or the like. Such output often has times in it, which no replay repeats.
+    #[must_use]
+    pub fn has_stream_writes(&self) -> bool {
+        self.log.streams.has_needed_bytes()
+    }
+
     /// Records that a thread is about to start a work item.
     pub(super) fn on_work(&mut self, pid: LocalPid, tid: LocalPid, work: &Work) {
         if !self.is_enabled {
@@ -171,7 +183,11 @@ impl<F: Files> Coverage<F> {
                 None
             }
         };
-        self.pending.extend(outcome.map(|outcome| (tid, Pending { name: work.name(), outcome })));
+        if let Some(outcome) = outcome {
+            let is_copied = matches!(outcome, Outcome::Writes { stream: Some(_), .. });
+            let offered = is_copied.then(|| streams::offered_bytes(work)).flatten();
+            self.pending.insert(tid, Pending { name: work.name(), outcome, offered });
+        }
         if let Some(seq) = work.seq() {
             let has_changed = operation != Operation::Query && outcome != Some(Outcome::Receives(nr));
             self.last_calls.insert(tid, LastCall { seq, has_changed });
@@ -202,7 +218,9 @@ impl<F: Files> Coverage<F> {
                 log.descriptions[index].offset = offset;
                 Some(Outcome::Irrelevant)
             }
-            Operation::Write(fd) => log.find_appendable(descriptor(fd), files).map(Outcome::Appends),
+            Operation::Write(fd) => {
+                log.find_output(descriptor(fd), files).map(|(file, stream)| Outcome::Writes { file, stream })
+            }
             Operation::Open => Some(Outcome::Opens(pid)),
             Operation::Install(fd) => log.add_opened(descriptor(fd), files).then_some(Outcome::Irrelevant),
             Operation::Remap(ref range) => {
@@ -218,7 +236,7 @@ impl<F: Files> Coverage<F> {
 
     /// Records the raw result of a thread's call, or the size of its batch of writes.
     pub(super) fn on_result(&mut self, tid: LocalPid, result: i64) {
-        let Some(Pending { name, outcome }) = self.pending.remove(&tid) else { return };
+        let Some(Pending { name, outcome, offered }) = self.pending.remove(&tid) else { return };
         let (descriptions, files) = (&mut self.log.descriptions, &mut self.files);
         let mut is_undoable = true;
         match (outcome, u64::try_from(result)) {
@@ -227,8 +245,8 @@ impl<F: Files> Coverage<F> {
                 self.last_calls.entry(tid).and_modify(|call| call.has_changed = true);
                 is_undoable = false;
             }
-            // A write that fails can raise SIGXFSZ.
-            (Outcome::Appends(_), Err(_)) => is_undoable = is_interruption(result),
+            // A write that fails can raise SIGXFSZ or SIGPIPE.
+            (Outcome::Writes { .. }, Err(_)) => is_undoable = is_interruption(result),
             (Outcome::Irrelevant, _) | (_, Err(_)) => {}
             (Outcome::Advances(index), Ok(bytes)) => descriptions[index].offset += bytes,
             (Outcome::Seeks(index), Ok(offset)) => descriptions[index].offset = offset,
@@ -236,8 +254,11 @@ impl<F: Files> Coverage<F> {
                 Some(directory) => descriptions[index].offset = directory.offset,
                 None => is_undoable = false,
             },
-            (Outcome::Appends(index), Ok(bytes)) => {
-                descriptions[index].on_appended(bytes);
+            (Outcome::Writes { file, stream }, Ok(bytes)) => {
+                file.into_iter().for_each(|index| descriptions[index].on_appended(bytes));
+                let written =
+                    offered.as_ref().and_then(|offered| offered.get(..usize::try_from(bytes).ok()?));
+                is_undoable = stream.is_none_or(|index| self.log.streams.add(index, written));
                 self.change_count += 1;
             }
             (Outcome::Opens(pid), Ok(fd)) => {
@@ -278,12 +299,14 @@ impl<F: Files> Coverage<F> {
                 Outcome::Advances(used)
                 | Outcome::Seeks(used)
                 | Outcome::Lists(used)
-                | Outcome::Appends(used) => used == index,
-                Outcome::Irrelevant | Outcome::Receives(_) | Outcome::Opens(_) => false,
+                | Outcome::Writes { file: Some(used), .. } => used == index,
+                Outcome::Irrelevant | Outcome::Receives(_) | Outcome::Opens(_) | Outcome::Writes { .. } => {
+                    false
+                }
             })
         };
-        let mut idle = self.log.descriptions.iter().enumerate().filter(|(index, _)| !is_in_use(*index));
-        if self.verdict.is_ok() && !idle.all(|(_, description)| description.is_as_left(&mut self.files)) {
+        let mut idle = (0..self.log.descriptions.len()).filter(|index| !is_in_use(*index));
+        if self.verdict.is_ok() && !idle.all(|index| self.log.check_description(index, &mut self.files)) {
             self.end_for(Uncovered::SharedFile);
         }
     }

@@ -4,6 +4,7 @@ use machine::sys::ptrace::ERESTARTSYS;
 use migration::travel::image::{Advice, ProcessImage};
 use proptest::prelude::*;
 
+use super::streams::StreamKind;
 use super::undo_log::{FileState, FileTime};
 use super::*;
 use crate::protocol::CallAttempt;
@@ -16,6 +17,8 @@ const ERRORS: i32 = 2;
 const INPUT: i32 = 3;
 /// A regular file that is not open at the point.
 const NEW: i32 = 4;
+/// The write end of a pipe.
+const STORED: i32 = 5;
 
 fn pid() -> LocalPid {
     LocalPid::new(7)
@@ -25,6 +28,7 @@ fn pid() -> LocalPid {
 struct FakeFiles {
     states: [FileState; 2],
     has_lock: bool,
+    are_outputs_streams: bool,
 }
 
 impl FakeFiles {
@@ -36,6 +40,13 @@ impl FakeFiles {
 impl Files for FakeFiles {
     fn inspect(&mut self, descriptor: Descriptor) -> Option<FileState> {
         (OUTPUT..=NEW).contains(&descriptor.fd).then(|| *self.state(descriptor.fd))
+    }
+    fn stream_kind(&mut self, descriptor: Descriptor) -> Option<StreamKind> {
+        match descriptor.fd {
+            OUTPUT | ERRORS if self.are_outputs_streams => Some(StreamKind::File),
+            STORED => Some(StreamKind::Pipe(0, 0)),
+            _ => None,
+        }
     }
     fn is_same(&mut self, one: Descriptor, other: Descriptor) -> bool {
         one == other || one.fd + other.fd == OUTPUT + ERRORS
@@ -82,7 +93,7 @@ impl Process {
             is_replayable: true,
         };
         let states = [output, FileState { size: 1000, is_replayable: false, ..output }];
-        let mut coverage = Coverage::new(FakeFiles { states, has_lock: false });
+        let mut coverage = Coverage::new(FakeFiles { states, has_lock: false, are_outputs_streams: false });
         coverage.restart(&FamilyImage { processes: vec![process] });
         Process { coverage, seq: 0 }
     }
@@ -105,6 +116,24 @@ impl Process {
     fn call(&mut self, nr: i64, args: [i32; 3], result: i64) {
         self.start(nr, args);
         self.finish(result);
+    }
+
+    fn write(&mut self, fd: i32, bytes: &[u8], result: i64) {
+        self.seq += 1;
+        let mut request =
+            Request::without_pointers(libc::SYS_write, [fd.unsigned_abs().into(), 0, 0, 0, 0, 0]);
+        request.fixups.push(Fixup { place: PointerSite::Arg(1), points_to: 0 });
+        self.work(&Work::Call {
+            seq: self.seq,
+            request,
+            inputs: bytes.to_vec().into(),
+            attempt: CallAttempt::First,
+        });
+        self.finish(result);
+    }
+
+    fn needed_bytes(&self) -> Vec<&[u8]> {
+        self.coverage.log.streams.needed().flat_map(|stream| stream.bytes.as_deref()).collect()
     }
 
     fn verdict(&mut self) -> Result<(), Uncovered> {
@@ -223,6 +252,43 @@ fn a_write_is_an_effect_unless_it_is_at_the_end_of_a_file_that_nobody_else_exten
     process.coverage.files.state(OUTPUT).size = 11;
     process.call(libc::SYS_write, [OUTPUT, 0, 0], 1);
     assert_eq!(process.verdict(), Err(Uncovered::Effect("write")));
+}
+
+#[test]
+fn a_write_to_a_pipe_is_kept_unless_it_fails_or_is_too_much() {
+    let large = vec![0; 1 << 20];
+    for (bytes, result) in
+        [(&large[..], 1 << 20), (b"more", -i64::from(libc::EPIPE)), (b"more", -i64::from(libc::EAGAIN))]
+    {
+        let mut process = Process::new();
+        process.write(STORED, b"first", 2);
+        process.write(STORED, b"rst", ERESTARTSYS);
+        process.write(STORED, b"rst", 3);
+        assert_eq!((process.verdict(), process.needed_bytes()), (Ok(()), vec![&b"first"[..]]));
+        process.write(STORED, bytes, result);
+        assert_eq!(process.verdict(), Err(Uncovered::Effect("write")));
+    }
+}
+
+#[test]
+fn a_file_that_others_write_becomes_a_stream_unless_the_family_seeks() {
+    for seek_step in [Some(0), Some(1), None] {
+        let mut process = Process::new();
+        process.coverage.files.are_outputs_streams = true;
+        for (step, fd) in [OUTPUT, ERRORS].into_iter().enumerate() {
+            if seek_step == Some(step) {
+                process.call(libc::SYS_lseek, [OUTPUT, 10, libc::SEEK_SET], 10);
+            }
+            process.write(fd, b"own", 3);
+            process.coverage.files.state(OUTPUT).size += 100;
+            process.coverage.check_files();
+        }
+        assert_eq!(process.verdict().is_ok(), seek_step.is_none());
+        if seek_step.is_none() {
+            assert_eq!(process.needed_bytes(), [b"ownown"]);
+            assert_eq!(process.coverage.log.moved_descriptors().count(), 0);
+        }
+    }
 }
 
 #[test]

@@ -2,11 +2,13 @@
 //! back, and the appends that a [replay](super::replay) must repeat.
 //!
 //! The log follows the results of the family's own calls. If a file differs from what that predicts, another process has
-//! used it too, and nothing is undone.
+//! used it too, and nothing is undone. A file that the family has only written then becomes a [stream](super::streams).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use machine::pid::LocalPid;
+
+use super::streams::{StreamKind, Streams};
 
 /// A time on the clock that stamps files: seconds since the Unix epoch, and nanoseconds.
 pub(super) type FileTime = (i64, i64);
@@ -38,6 +40,8 @@ pub struct FileState {
 pub trait Files {
     /// Returns `None` for any other kind of file, and for a descriptor that is not open.
     fn inspect(&mut self, descriptor: Descriptor) -> Option<FileState>;
+    /// Returns `None` unless a replay can skip the writes to this descriptor.
+    fn stream_kind(&mut self, descriptor: Descriptor) -> Option<StreamKind>;
     /// Returns whether two descriptors share their offset.
     fn is_same(&mut self, one: Descriptor, other: Descriptor) -> bool;
     /// Returns whether a thread uses the descriptors of its process.
@@ -67,6 +71,7 @@ pub(super) struct UndoLog {
     pub(super) opened: BTreeSet<Descriptor>,
     /// The processes that are known to have no POSIX lock. Taking one is an effect.
     unlocked: BTreeSet<LocalPid>,
+    pub(super) streams: Streams,
     pub(super) first_append: Option<FirstAppend>,
     /// Whether the deputies' file mappings may differ from the point's.
     pub(super) has_remapped: bool,
@@ -81,6 +86,10 @@ pub(super) struct Description {
     pub(super) offset: u64,
     /// The size to which the family has appended, if it has.
     pub(super) appended_size: Option<u64>,
+    /// Whether the family has set the offset.
+    is_sought: bool,
+    /// Whether its writes are in a stream instead. Its offset then stays where it is.
+    is_stream: bool,
 }
 
 impl UndoLog {
@@ -97,6 +106,8 @@ impl UndoLog {
                 before,
                 offset: before.offset,
                 appended_size: None,
+                is_sought: false,
+                is_stream: false,
             });
             self.descriptions.len() - 1
         });
@@ -106,27 +117,53 @@ impl UndoLog {
 
     /// Like [`UndoLog::find`], before a call that would hide another process's change of the offset.
     pub(super) fn find_unmoved(&mut self, descriptor: Descriptor, files: &mut impl Files) -> Option<usize> {
-        self.find(descriptor, files).filter(|index| self.descriptions[*index].is_as_left(files))
+        let index = self.find(descriptor, files)?;
+        let description = &mut self.descriptions[index];
+        description.is_sought = true;
+        (!description.is_stream && description.is_as_left(files)).then_some(index)
     }
 
-    /// Like [`UndoLog::find`], before a write.
-    pub(super) fn find_appendable(
+    /// Returns the indices of the description that a write extends and of its stream, unless a replay could not repeat it.
+    pub(super) fn find_output(
         &mut self,
         descriptor: Descriptor,
         files: &mut impl Files,
-    ) -> Option<usize> {
-        let index = self.find(descriptor, files)?;
-        let Description { before, offset, appended_size, .. } = &mut self.descriptions[index];
-        let size = appended_size.unwrap_or(before.size);
-        if !before.is_replayable || !before.always_appends && *offset != size {
-            return None;
+    ) -> Option<(Option<usize>, Option<usize>)> {
+        let (stream, mut file) = (self.streams.find(descriptor, files), None);
+        if !stream.is_some_and(|stream| self.streams.is_pipe(stream)) {
+            let index = self.find(descriptor, files)?;
+            let Description { before, offset, appended_size, is_stream, .. } = &mut self.descriptions[index];
+            let size = appended_size.unwrap_or(before.size);
+            if !*is_stream && before.is_replayable && (before.always_appends || *offset == size) {
+                (*appended_size, file) = (Some(size), Some(index));
+            } else {
+                self.turn_into_stream(index, files).then_some(())?;
+            }
+        }
+        if file.is_none() {
+            self.streams.rely_on(stream?).then_some(())?;
         }
         if self.first_append.is_none() {
             let mount_table = files.mount_table(descriptor.pid)?;
             self.first_append = Some(FirstAppend { at: files.now(), mount_table });
         }
-        *appended_size = Some(size);
-        Some(index)
+        Some((file, stream))
+    }
+
+    /// Returns whether a recovery can still handle the description with this index.
+    pub(super) fn check_description(&mut self, index: usize, files: &mut impl Files) -> bool {
+        let description = self.descriptions[index];
+        description.is_stream || description.is_as_left(files) || self.turn_into_stream(index, files)
+    }
+
+    fn turn_into_stream(&mut self, index: usize, files: &mut impl Files) -> bool {
+        let description = &mut self.descriptions[index];
+        description.is_stream |= !description.is_sought
+            && self
+                .streams
+                .find(description.descriptor, files)
+                .is_some_and(|stream| self.streams.rely_on(stream));
+        description.is_stream
     }
 
     /// Records a new descriptor, and returns whether closing it would have no effect of its own.
@@ -148,13 +185,14 @@ impl UndoLog {
 
     pub(super) fn has_appends(&self) -> bool {
         self.descriptions.iter().any(|description| description.grown_size().is_some())
+            || self.streams.has_needed_bytes()
     }
 }
 
 impl Description {
     /// Returns the file's size if the family has added to it.
     pub(super) fn grown_size(&self) -> Option<u64> {
-        self.appended_size.filter(|size| *size != self.before.size)
+        self.appended_size.filter(|size| !self.is_stream && *size != self.before.size)
     }
 
     /// Returns the offset that a recovery sets. An output stays at its end, where other writers expect it.
@@ -163,7 +201,7 @@ impl Description {
     }
 
     pub(super) fn has_moved(&self) -> bool {
-        self.offset != self.recovered_offset()
+        !self.is_stream && self.offset != self.recovered_offset()
     }
 
     pub(super) fn on_appended(&mut self, bytes: u64) {
@@ -174,7 +212,7 @@ impl Description {
     }
 
     /// Returns whether the file is as the family has left it.
-    pub(super) fn is_as_left(&self, files: &mut impl Files) -> bool {
+    fn is_as_left(&self, files: &mut impl Files) -> bool {
         files.inspect(self.descriptor).is_some_and(|now| {
             now.offset == self.offset && self.appended_size.is_none_or(|size| size == now.size)
         })

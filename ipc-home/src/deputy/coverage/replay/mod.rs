@@ -39,7 +39,7 @@ use crate::deputy::TraceResult;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum Divergence {
-    #[error("it writes other bytes than it has appended to a file since its recovery point")]
+    #[error("it writes other bytes than it has written to a file or pipe since its recovery point")]
     OtherBytes,
     #[error("it needs an input that may have changed since it appended to a file ({0})")]
     ChangedInput(&'static str),

@@ -2,13 +2,14 @@
 //! it had written as much.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Read};
 use std::mem::offset_of;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
 use machine::pid::LocalPid;
 use machine::remote_addr::RemoteAddr;
 use machine::sys::{kcmp, procvm};
+use machine::units::to_usize;
 use machine::user_files::Credentials;
 use migration::pinned::PinnedFile;
 use rustix::fs::makedev;
@@ -16,23 +17,30 @@ use syscalls::abi::{IOVECS_MAX, low_i32};
 
 use super::Divergence;
 use super::calls::{Call, Verdict};
+use crate::deputy::coverage::streams::{Stream, StreamKind};
 use crate::deputy::coverage::undo_log::{Descriptor, FileState, FileTime, UndoLog};
 
-/// The files to which a family has appended.
+/// The files and streams to which a family has written.
 #[derive(Debug)]
 pub(super) struct Outputs(Vec<Output>);
 
 #[derive(Debug)]
 struct Output {
     descriptor: Descriptor,
-    /// The same file, open for reading.
-    file: File,
-    before: FileState,
+    source: Source,
     /// The offset and size that the replay sees.
     offset: u64,
     size: u64,
     /// The end of the appended bytes, where the real offset is.
     end: u64,
+}
+
+/// Where the bytes are that a replay must repeat.
+#[derive(Debug)]
+enum Source {
+    /// In the same file, which is open for reading here, and had this state before.
+    File(File, FileState),
+    Stream(StreamKind, Vec<u8>),
 }
 
 /// Where a call has stored the attributes of a file. All but `address` are offsets in that structure.
@@ -56,9 +64,26 @@ impl Outputs {
         let open = |(descriptor, before, end): (Descriptor, FileState, u64)| -> io::Result<Output> {
             let pinned = PinnedFile::from_descriptor(descriptor.pid, descriptor.fd.cast_unsigned().into())?;
             let file = Credentials::of_process(descriptor.pid)?.run_as(|| pinned.open_nonblocking())?;
-            Ok(Output { descriptor, file, before, offset: before.offset, size: before.size, end })
+            Ok(Output {
+                descriptor,
+                source: Source::File(file, before),
+                offset: before.offset,
+                size: before.size,
+                end,
+            })
         };
-        grown.map(open).collect::<io::Result<_>>().map(Outputs)
+        let streams = log.streams.needed().map(|Stream { descriptor, kind, bytes, .. }| {
+            let bytes = bytes.clone().ok_or(io::ErrorKind::InvalidData)?;
+            let end = bytes.len() as u64;
+            Ok(Output {
+                descriptor: *descriptor,
+                source: Source::Stream(*kind, bytes),
+                offset: 0,
+                size: 0,
+                end,
+            })
+        });
+        grown.map(open).chain(streams).collect::<io::Result<_>>().map(Outputs)
     }
 
     pub(super) fn remaining_bytes(&self) -> u64 {
@@ -73,8 +98,9 @@ impl Outputs {
         let bytes = buffers.iter().try_fold(0_u64, |sum, (_, bytes)| sum.checked_add(*bytes))?;
         // New bytes are an effect, so they must come last. The rest of a `writev` would need other vectors.
         let may_continue = may_add && remaining == all_remaining && i64::from(call.nr) == libc::SYS_write;
-        if bytes > remaining && !may_continue || !output.before.always_appends && output.offset != output.size
-        {
+        let always_appends =
+            !matches!(output.source, Source::File(_, FileState { always_appends: false, .. }));
+        if bytes > remaining && !may_continue || !always_appends && output.offset != output.size {
             return None;
         }
         for (address, bytes) in buffers {
@@ -92,6 +118,13 @@ impl Outputs {
     /// Decides about an `lseek`. Returns `None` for the descriptor of another file.
     pub(super) fn seek(&mut self, descriptor: Descriptor, args: &[u64; 6]) -> Option<Verdict> {
         let output = self.find(descriptor)?;
+        match output.source {
+            Source::File(..) => {}
+            Source::Stream(StreamKind::Pipe(..), _) => return None,
+            Source::Stream(StreamKind::File, _) => {
+                return Some(Verdict::Hold(Divergence::ChangedInput("lseek")));
+            }
+        }
         let base = match low_i32(args[2]) {
             libc::SEEK_SET => Some(0),
             libc::SEEK_CUR => Some(output.offset),
@@ -125,24 +158,26 @@ impl Outputs {
             false => word(&stat, offset_of!(libc::stat, st_dev)),
         };
         let received = (device, word(&stat, layout.inode), word(&stat, layout.size));
-        let is_received = |output: &&Output| {
-            output.file.metadata().is_ok_and(|file| {
+        let is_received = |output: &&Output| match &output.source {
+            Source::File(file, before) => file.metadata().is_ok_and(|file| {
                 (file.dev(), file.ino(), output.end) == received
                     && [file.mode().into(), file.uid().into(), file.gid().into(), file.nlink()]
-                        == output.before.attributes.map(u64::from)
-            })
+                        == before.attributes.map(u64::from)
+            }),
+            Source::Stream(kind, _) => *kind == StreamKind::Pipe(received.0, received.1),
         };
         let Some(output) = self.0.iter().find(is_received) else { return false };
+        let Source::File(_, before) = output.source else { return true };
         let mut put = |at: usize, value: i64| stat[at..at + 8].copy_from_slice(&value.to_ne_bytes());
         put(layout.size, output.size.cast_signed());
         // After a repeated write, the times of the last append are those of a slow writer.
-        if output.size == output.before.size {
+        if output.size == before.size {
             let mut put_time = |at: usize, (seconds, nanoseconds): FileTime| {
                 put(at, seconds);
                 put(at + 8, nanoseconds);
             };
-            put_time(layout.modified_at, output.before.modified_at);
-            put_time(layout.changed_at, output.before.changed_at);
+            put_time(layout.modified_at, before.modified_at);
+            put_time(layout.changed_at, before.changed_at);
         }
         procvm::write(tid, layout.address, &stat).is_ok()
     }
@@ -154,6 +189,17 @@ impl Outputs {
     }
 }
 
+impl Source {
+    fn read(&self, buffer: &mut [u8], offset: u64) -> bool {
+        match self {
+            Source::File(file, _) => file.read_exact_at(buffer, offset).is_ok(),
+            Source::Stream(_, bytes) => {
+                bytes.get(to_usize(offset)..).is_some_and(|mut rest| rest.read_exact(buffer).is_ok())
+            }
+        }
+    }
+}
+
 impl Output {
     /// Advances by a buffer of a thread, if the file continues with the same bytes.
     fn repeat(&mut self, tid: LocalPid, mut address: RemoteAddr, bytes: u64) -> bool {
@@ -162,7 +208,7 @@ impl Output {
             let count = usize::try_from(end - self.size).map_or(CHUNK_BYTES, |rest| rest.min(CHUNK_BYTES));
             let (mut written, mut kept) = (vec![0; count], vec![0; count]);
             if procvm::read(tid, address, &mut written).is_err()
-                || self.file.read_exact_at(&mut kept, self.size).is_err()
+                || !self.source.read(&mut kept, self.size)
                 || written != kept
             {
                 return false;

@@ -69,6 +69,7 @@ impl Recovery {
     fn point_need(&self, deputy: Option<&Deputy>) -> PointNeed {
         match &self.point {
             None => PointNeed::Uncovered,
+            Some(point) if point.has_stream_writes => PointNeed::Uncovered,
             Some(point) if deputy.is_some_and(|deputy| deputy.coverage.has_appends()) => {
                 PointNeed::HasAppended(point.taken_at)
             }

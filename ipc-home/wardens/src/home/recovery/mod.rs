@@ -49,6 +49,8 @@ struct Point {
     clocks: Option<Clocks>,
     /// Whether the family has appended to files since.
     needs_replay: bool,
+    /// Whether it has written to a stream since. A replay of that often fails, so the next point is as urgent as after an effect.
+    has_stream_writes: bool,
     /// The earliest time for the next rehearsal.
     next_rehearsal_at: Instant,
 }
@@ -85,6 +87,7 @@ impl Point {
             taken_unix_ms: machine::clock::unix_ms(),
             clocks,
             needs_replay: false,
+            has_stream_writes: false,
             next_rehearsal_at: Instant::now(),
         }
     }
@@ -151,6 +154,10 @@ impl Recovery {
             if !point.needs_replay && deputy.coverage.has_appends() {
                 point.needs_replay = true;
                 deputy.check_memory_for_replay();
+            }
+            if !point.has_stream_writes && deputy.coverage.has_stream_writes() {
+                point.has_stream_writes = true;
+                self.later_points.iter_mut().for_each(LaterPoints::on_coverage_ended);
             }
             if is_check_due {
                 deputy.coverage.check_files();
