@@ -160,8 +160,8 @@ pub(super) fn with_changed_input() {
     assert_fails(shell, &format!("homing resume {waiting}"), 6, "input has changed");
     wait_for_event(shell, &format!("job {waiting} could not be resumed, and is held: "));
     assert_fails(shell, &format!("homing slurm scontrol resume {waiting}"), 1, "input has changed");
-    assert_fails(shell, &format!("homing resume {restarted}"), 0, "starts again");
-    wait_for_event(shell, &format!("job {restarted} could not be resumed, and has lost its progress"));
+    assert_fails(shell, &format!("homing resume {restarted}"), 6, "input has changed");
+    shell.run(&format!("sh -ec 'homing requeue {restarted}; homing resume {restarted}'"));
     let others_view =
         succeeded(&shell.start_as(User::Colleague, "homing events").finish(wait_timeout()).unwrap());
     assert!(others_view.contains("is held") && !others_view.contains("input"), "{others_view}");
@@ -266,11 +266,11 @@ pub(super) fn wait_for_state(lab: &Lab, id: &str, state: &str) {
     wait_until(lab, state, || job(lab, id)["state"] == state);
 }
 
-fn wait_for_note(lab: &Lab, id: &str, part: &str) {
+pub(super) fn wait_for_note(lab: &Lab, id: &str, part: &str) {
     wait_until(lab, part, || job(lab, id)["note"].as_str().is_some_and(|note| note.contains(part)));
 }
 
-fn wait_for_event(shell: &Shell<'_>, part: &str) {
+pub(super) fn wait_for_event(shell: &Shell<'_>, part: &str) {
     wait_until(shell.lab, part, || shell.run("homing events").contains(part));
 }
 

@@ -120,11 +120,9 @@ pub(super) fn after_the_agents_end() {
     let shell = Shell::on_disk(&lab, "end");
     let id = suspend(User::Worker, &shell, "job", "echo 0 >/tmp/state; PAUSE; cat /tmp/state");
     let slow = suspend(User::Colleague, &shell, "slow", "echo 1 >/tmp/slow; PAUSE; cat /tmp/slow");
-    shell.write(
-        "producer",
-        "trap 'echo 2 >>/tmp/state; exit 0' TERM; idle producer 1 3<>/dev/udp/127.0.0.1/9",
-    );
-    let producer = shell.submit("--cpus 0 -- bash producer");
+    shell.write("producer", "trap 'echo 2 >>/tmp/state; exit 0' TERM; idle producer 1");
+    // The agent leaves a process that has outlived its task.
+    shell.submit("--wait --cpus 0 -- sh -c 'bash producer &'");
     shell.pid("producer");
     assert_fails_as(User::Root, &shell, "homing save-temporary-files", 6, "is not shutting down");
     run_as(User::Root, &shell, "homing restore-temporary-files");
@@ -145,7 +143,6 @@ pub(super) fn after_the_agents_end() {
     let shell = Shell::on_disk(&lab, "end");
     shell.stop();
     assert_eq!(finish(User::Worker, &shell, &id), "1\n2");
-    assert_eq!(shell.wait(&producer), 75);
     assert_fails_as(User::Colleague, &shell, &format!("homing resume {slow}"), 6, "as last saved");
     assert_eq!(finish(User::Colleague, &shell, &slow), "1");
 }
@@ -331,7 +328,7 @@ pub(super) fn taken_by_another_user() {
     assert_eq!(finish(User::Colleague, &shell, &id), "2");
 }
 
-/// Root's services hold none of root's jobs, but a task that could not be suspended does.
+/// Root's services hold none of root's jobs, but a process that one of root's tasks has left does.
 pub(super) fn of_root() {
     let mut lab = cluster(1, NO_BALANCING);
     for has_task in [false, true] {
@@ -339,8 +336,8 @@ pub(super) fn of_root() {
         let shell = Shell::on_disk(&lab, &name);
         let id = suspend(User::Root, &shell, "job", "echo 1 >/tmp/roots; PAUSE; cat /tmp/roots");
         if has_task {
-            shell.write("unsaved", "exec idle unsaved 1 3<>/dev/udp/127.0.0.1/9");
-            run_as(User::Root, &shell, "homing submit --cpus 0 -- bash unsaved");
+            shell.write("unsaved", "idle unsaved 1 &");
+            run_as(User::Root, &shell, "homing submit --wait --cpus 0 -- bash unsaved");
             shell.pid("unsaved");
         }
         shut_down(&lab);

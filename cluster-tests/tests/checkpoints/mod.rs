@@ -10,6 +10,7 @@ mod jobs;
 mod kinds;
 mod listings;
 mod locks;
+mod long_jobs;
 mod mounts;
 mod prepared;
 mod programs;
@@ -99,6 +100,16 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             "what_another_version_has_saved_continues",
             upgrades::from_another_version,
         )
+        .on_namespaces("a_saved_job_keeps_its_code", long_jobs::through_an_upgrade)
+        .on_namespaces("jobs_wait_for_a_late_mount", long_jobs::with_a_late_mount)
+        .on_namespaces("name_services_are_no_obstacle", long_jobs::with_name_services)
+        .on_namespaces("a_shutdown_terminates_a_job_that_cannot_be_saved", long_jobs::that_cannot_be_saved)
+        .on_namespaces(
+            "a_lost_job_continues_from_its_periodic_checkpoint",
+            long_jobs::with_periodic_checkpoints,
+        )
+        .on_namespaces("a_rollback_destroys_nothing", long_jobs::with_changed_outputs)
+        .on_namespaces("jobs_that_print_survive_a_lost_guest", long_jobs::that_print)
         .on_namespaces("a_pool_continues_after_orderly_reboots", reboots::orderly)
         .on_namespaces("a_power_cut_during_a_suspension_gives_native_output_or_75", reboots::power_cuts)
 }

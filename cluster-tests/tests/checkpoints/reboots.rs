@@ -59,9 +59,7 @@ pub(super) fn power_cuts() {
             shell.run(&format!("homing resume {id}"));
         }
         thread::sleep(CUT_DELAY_MAX.mul_f64(rng.fraction()));
-        // Nothing may change the disk while it is copied.
-        lab.node(1).run(&["sh", "-c", "kill -STOP -1"]).unwrap();
-        reboot(&mut lab);
+        cut_power(&mut lab);
 
         let shell = Shell::on_disk(&lab, &name);
         shell.run("rm rounds");
@@ -118,6 +116,16 @@ pub(super) fn shut_down(lab: &Lab) {
     let agent = lab.node(1).run(&["pgrep", "-of", " agent "]).unwrap().text();
     lab.node(1).run(&["kill", "-PWR", &agent]).unwrap();
     wait_until(lab, "the agent to exit", || lab.node(1).run(&["kill", "-0", &agent]).is_err());
+}
+
+pub(super) fn cut_power(lab: &mut Lab) {
+    cut_power_with(lab, |_| {});
+}
+
+pub(super) fn cut_power_with(lab: &mut Lab, before_agent: impl FnOnce(&Lab)) {
+    // Nothing may change the disk while it is copied.
+    lab.node(1).run(&["sh", "-c", "kill -STOP -1"]).unwrap();
+    reboot_with(lab, before_agent);
 }
 
 pub(super) fn reboot(lab: &mut Lab) {

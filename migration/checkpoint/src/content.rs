@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use machine::pid::LocalPid;
@@ -31,6 +31,10 @@ pub struct Progress {
 pub(crate) enum Store {
     Process(LocalPid, File),
     File(File),
+    /// A file that is read through a process's memory, where it is mapped at this address.
+    Mapping(File, u64),
+    /// It takes any write, and keeps nothing.
+    Ignored,
 }
 
 impl Store {
@@ -39,6 +43,8 @@ impl Store {
             // This is faster than `/proc/PID/mem`, but respects the protection of pages.
             Store::Process(pid, _) if procvm::read(*pid, RemoteAddr::new(start), buffer).is_ok() => Ok(()),
             Store::Process(_, file) | Store::File(file) => file.read_exact_at(buffer, start),
+            Store::Mapping(memory, address) => memory.read_exact_at(buffer, address + start),
+            Store::Ignored => Err(io::ErrorKind::Unsupported.into()),
         }
     }
 
@@ -46,6 +52,8 @@ impl Store {
         match self {
             Store::Process(pid, _) if procvm::write(*pid, RemoteAddr::new(start), data).is_ok() => Ok(()),
             Store::Process(_, file) | Store::File(file) => file.write_all_at(data, start),
+            Store::Mapping(..) => Err(io::ErrorKind::Unsupported.into()),
+            Store::Ignored => Ok(()),
         }
     }
 }
@@ -104,42 +112,47 @@ impl ContentIndex {
 }
 
 /// Calls `copy` with the offset of each block and a buffer of its size, in no particular order. `report` is called on
-/// this thread. The first error of either ends the work.
+/// this thread. The first error of either on this thread ends the work.
+///
+/// A block that fails on another thread is repeated on this one. Since Linux 7.1, only the thread that traces a process can
+/// override the protection of its pages.
 pub(crate) fn for_each_block<E: Send>(
     total_bytes: u64,
     copy: impl Fn(u64, &mut [u8]) -> Result<(), E> + Sync,
     mut report: impl FnMut(Progress) -> Result<(), E>,
 ) -> Result<(), E> {
-    let (next, has_failed) = (AtomicU64::new(0), AtomicBool::new(false));
-    let work = |after_block: &mut dyn FnMut(u64) -> Result<(), E>| {
-        let mut buffer = vec![0; to_usize(BLOCK_BYTES.min(total_bytes))];
-        loop {
-            let offset = next.fetch_add(BLOCK_BYTES, Ordering::Relaxed);
-            if offset >= total_bytes || has_failed.load(Ordering::Relaxed) {
-                return Ok(());
-            }
-            let length = BLOCK_BYTES.min(total_bytes - offset);
-            copy(offset, &mut buffer[..to_usize(length)])
-                .and_then(|()| after_block(offset + length))
-                .inspect_err(|_| has_failed.store(true, Ordering::Relaxed))?;
-        }
+    let next = AtomicU64::new(0);
+    let offsets = || {
+        std::iter::repeat_with(|| next.fetch_add(BLOCK_BYTES, Ordering::Relaxed))
+            .take_while(|offset| *offset < total_bytes)
     };
+    let new_buffer = || vec![0; to_usize(BLOCK_BYTES.min(total_bytes))];
+    let end_of = |offset: u64| total_bytes.min(offset + BLOCK_BYTES);
+    let copy = |offset, buffer: &mut [u8]| copy(offset, &mut buffer[..to_usize(end_of(offset) - offset)]);
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let count = cores.min(COPY_THREADS_MAX).min(to_usize(total_bytes / BYTES_PER_THREAD_MIN));
     thread::scope(|scope| {
-        let other = || {
+        let other = || -> Vec<u64> {
             // The calling thread decides what a signal means.
             let _ = SigSet::all().thread_block();
-            work(&mut |_| Ok(()))
+            let mut buffer = new_buffer();
+            offsets().filter(|offset| copy(*offset, &mut buffer).is_err()).collect()
         };
         // At the limit on processes, this thread does all the work.
         let others: Vec<_> =
             (1..count).flat_map(|_| thread::Builder::new().spawn_scoped(scope, other)).collect();
-        let own = work(&mut |done_bytes| report(Progress { done_bytes, total_bytes }));
-        let join = |other: thread::ScopedJoinHandle<'_, _>| {
-            other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        };
-        others.into_iter().map(join).fold(own, Result::and)
+        let failed = others
+            .into_iter()
+            .flat_map(|other| other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        let (mut buffer, mut done_bytes) = (new_buffer(), 0);
+        let copied = offsets().chain(failed).try_for_each(|offset| {
+            copy(offset, &mut buffer)?;
+            done_bytes = done_bytes.max(end_of(offset));
+            report(Progress { done_bytes, total_bytes })
+        });
+        // After an error, this stops the others.
+        next.store(total_bytes, Ordering::Relaxed);
+        copied
     })
 }
 
@@ -157,3 +170,22 @@ pub(crate) const BLOCK_BYTES: u64 = 512 << 10;
 
 const COPY_THREADS_MAX: usize = 4;
 const BYTES_PER_THREAD_MIN: u64 = 8 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_block_that_only_the_calling_thread_can_copy_is_copied_once() {
+        let (caller, total_bytes) =
+            (thread::current().id(), COPY_THREADS_MAX as u64 * BYTES_PER_THREAD_MIN + 1);
+        let copied_bytes = AtomicU64::new(0);
+        let copy = |_, block: &mut [u8]| {
+            block.fill(1);
+            let is_caller = thread::current().id() == caller;
+            is_caller.then(|| _ = copied_bytes.fetch_add(block.len() as u64, Ordering::Relaxed)).ok_or(())
+        };
+        assert_eq!(for_each_block(total_bytes, copy, |_| Ok(())), Ok(()));
+        assert_eq!(copied_bytes.into_inner(), total_bytes);
+    }
+}

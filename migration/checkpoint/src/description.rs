@@ -288,6 +288,13 @@ pub(crate) enum Object {
         terminal: usize,
         is_master: bool,
     },
+    /// A Unix socket that only sends: to the system's log at this address, or else without a connection.
+    Sender {
+        /// The `SOCK_*` type.
+        kind: u32,
+        address: Option<SavedPath>,
+        end: SocketEnd,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -342,6 +349,24 @@ pub struct SavedFile {
     /// Set for a deleted file, except in format 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) attributes: Option<Box<UnlinkedAttributes>>,
+    /// Set if the content of a file that has a path is saved too: for code, or for an output that a rollback rewrites.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) copy: Option<CopyPlace>,
+    /// Tells the copy in the store from that of another file, if the fingerprint does not cover all the content.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) copy_id: Option<u64>,
+    /// Whether a process outside the tree had it open for writing. Only a checkpoint for a rollback records that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_other_writer: bool,
+}
+
+/// Where the copy of a file is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CopyPlace {
+    /// In the checkpoint's file.
+    Content,
+    /// In the user's [store](crate::code_store).
+    CodeStore,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -699,6 +724,12 @@ impl SavedFile {
     #[must_use]
     pub fn is_needed(&self) -> bool {
         !matches!(self.kind, FileKind::Unlinked { .. })
+    }
+
+    /// Returns whether the tree only reads the file, and can continue with a copy of it.
+    #[must_use]
+    pub fn has_copy_of_code(&self) -> bool {
+        self.copy.is_some() && !self.is_output()
     }
 
     /// Returns whether the tree can write to the file.

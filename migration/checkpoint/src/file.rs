@@ -63,6 +63,8 @@ pub struct CheckpointFile {
     /// a cleaner or a reboot deletes that.
     pub recreated_list: Option<File>,
     pub(crate) hidden: HiddenFiles,
+    /// The copies in the store that stand in for the files with these indices.
+    pub(crate) stored_code: Vec<(usize, File)>,
 }
 
 impl CheckpointFile {
@@ -84,6 +86,7 @@ impl CheckpointFile {
             may_lack_changes: false,
             recreated_list: None,
             hidden: HiddenFiles::default(),
+            stored_code: Vec::new(),
         })
     }
 

@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 pub mod caller;
+pub mod code_store;
 mod content;
 mod controls;
 pub mod description;

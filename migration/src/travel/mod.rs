@@ -7,6 +7,7 @@ mod holes;
 pub mod home_shared;
 pub mod image;
 pub mod layout;
+pub mod name_caches;
 pub mod pages;
 pub mod precopy;
 pub mod program;

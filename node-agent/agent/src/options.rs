@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use machine::config::{NodeDirs, UdpPortRange};
 use ports::users::TrustRule;
@@ -35,6 +36,10 @@ pub struct AgentOptions {
     pub trusted_port_users: Vec<TrustRule>,
     /// Lease duration for this node's processes that are away, in seconds.
     pub lease_s: u32,
+    /// The longest time for which a shutdown of the machine waits while it makes progress.
+    pub shutdown_timeout: Duration,
+    /// How long tasks wait for missing files after a reboot.
+    pub boot_patience: Duration,
     /// Resources that are not offered to guest processes.
     pub withheld_resources: WithheldResources,
     /// Load-balancing settings.

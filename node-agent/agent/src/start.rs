@@ -8,6 +8,7 @@ use cluster::Participant;
 use cluster::membership::node_number;
 use cluster::swim::{MemberId, Swim};
 use futures::future::BoxFuture;
+use jobs::boot::BootPatience;
 use jobs::shutdown::ShutdownMark;
 use machine::clock::unix_ms;
 use machine::config::{NodeDirs, NodeFile, read_json, write_json};
@@ -76,6 +77,11 @@ async fn serve_until_signalled(options: AgentOptions) -> Result<(), AgentError> 
     let shutdown_mark = ShutdownMark::beside(&options.dirs.wardens_dir());
     if let Err(error) = shutdown_mark.remove() {
         tracing::warn!(%error, "cannot remove the mark of the last shutdown, so jobs will end as lost");
+    }
+    if let Err(error) =
+        BootPatience::begin(&options.dirs.jobs_dir(), &options.dirs.wardens_dir(), options.boot_patience)
+    {
+        tracing::warn!(%error, "cannot record this boot, so jobs may not wait for late mounts");
     }
     ::jobs::temporary_files::prepare_for_agent(&options.dirs.jobs_dir());
 

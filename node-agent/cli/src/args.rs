@@ -178,6 +178,9 @@ pub enum Verb {
         /// Do not wait until the node has no guest processes
         #[arg(long)]
         no_wait: bool,
+        /// Change nothing, and say what a reboot of the node would do to each job
+        #[arg(long)]
+        dry_run: bool,
         /// Print JSON
         #[arg(long)]
         json: bool,

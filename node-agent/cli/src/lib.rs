@@ -51,10 +51,11 @@ mod move_job;
 mod move_json;
 mod movement;
 mod new_file;
+pub mod outlook;
 mod output;
 mod own_dirs;
 pub mod port;
-pub mod process_name;
+mod process_name;
 mod process_tree;
 mod progress;
 mod raft;
@@ -137,6 +138,9 @@ fn dispatch_verb(common: &CommonArgs, verb: Verb) -> Result<u8, Failure> {
         Verb::Move(args) => run_verb(common, movement::migrate(common, &args)),
         Verb::Pin(args) => run_and_report(common, movement::change_pin(common, &args.process, true)),
         Verb::Unpin(args) => run_and_report(common, movement::change_pin(common, &args.process, false)),
+        Verb::Drain { node, dry_run: true, json, .. } => {
+            run_verb(common, outlook::print_dry_run(common, &node, json))
+        }
         Verb::Drain { node, wait: true, suspend, json, .. } => {
             run_verb(common, drain::drain_for_reboot(common, &node, suspend, json))
         }
@@ -257,6 +261,8 @@ fn run_agent(common: &CommonArgs) -> Result<(), Failure> {
         runs_fail_fast: args.fail_fast,
         trusted_port_users: args.port_users,
         lease_s: args.lease,
+        shutdown_timeout: std::time::Duration::from_secs(args.shutdown_timeout.into()),
+        boot_patience: std::time::Duration::from_secs(args.boot_patience.into()),
         withheld_resources: WithheldResources {
             hidden_cpu_flags: args.without_cpu,
             memory_limit_bytes: args.guest_memory.map(|memory| values::bytes_with_warning(common, memory)),

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::{Client, unexpected_reply};
+use protocol::api::outlook::{Outlook, OutlookQuery};
 use protocol::api::{Gain, MigrationPlan, MoveRequest, RefusalReason, Request, Response, Target, WhyReport};
 use protocol::control::{MoveReport, Sharing};
+use serde::Serialize;
 use transport::escape;
 
 use super::args::{CommonArgs, MoveArgs, WhyArgs};
@@ -13,7 +15,7 @@ use super::process_name::ProcessName;
 use super::remote::{connect_to_home, request_home};
 use super::show::request_view;
 use super::table::{format_bytes, format_count, format_duration};
-use super::{connect, move_job, print, print_status, print_versioned, progress, why_shared};
+use super::{connect, move_job, outlook, print, print_status, print_versioned, progress, why_shared};
 
 pub(super) async fn migrate(common: &CommonArgs, args: &MoveArgs) -> Result<(), Failure> {
     if args.job {
@@ -94,12 +96,34 @@ fn format_pin(process: &ProcessName, at: &str, pinned: bool, has_others_in_run: 
 
 pub(super) async fn explain_placement(common: &CommonArgs, args: &WhyArgs) -> Result<(), Failure> {
     let report = fetch_why_report(common, &args.process, args.node.clone()).await?;
-    if args.json { print_versioned(&report) } else { print(&describe_why_report(common, &report).await) }
+    if !args.json {
+        return print(&describe_why_report(common, &report).await);
+    }
+    print_versioned(&WhyJson { outlook: fetch_outlook(common, &report).await, report })
+}
+
+/// Printed by `homing why`.
+#[derive(Serialize)]
+struct WhyJson {
+    #[serde(flatten)]
+    report: WhyReport,
+    /// What a loss would do to the process's job; `None` outside a job.
+    outlook: Option<Outlook>,
+}
+
+async fn fetch_outlook(common: &CommonArgs, report: &WhyReport) -> Option<Outlook> {
+    outlook::fetch_one(common, &report.home, OutlookQuery::Process(report.pid)).await
 }
 
 /// Returns the text of `homing why`.
 pub(super) async fn describe_why_report(common: &CommonArgs, report: &WhyReport) -> String {
-    format_why_report(report, node_without_balancing(common, report).await)
+    let mut text = format_why_report(report, node_without_balancing(common, report).await);
+    if let Some(outlook) = fetch_outlook(common, report).await {
+        for (event, prospect) in outlook::lines(&outlook) {
+            text.push_str(&format!("  job {} after a {event}: {}\n", outlook.id, escape::line(&prospect)));
+        }
+    }
+    text
 }
 
 /// Returns the process's home, or else its guest, if load balancing is known to be off there.

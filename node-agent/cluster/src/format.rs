@@ -91,7 +91,9 @@ impl Command {
         // There is no wildcard, so that a new command does not compile without a format.
         match self {
             Command::RaiseFormat(raise) => raise.format.max(StorageFormat::V2),
-            Command::Queue(Suspended { suspension, .. }) if !is_default(&suspension.kept) => {
+            Command::Queue(Suspended { suspension, .. })
+                if !is_default(&suspension.kept) || suspension.cause == queue::SuspendCause::Loss =>
+            {
                 StorageFormat::V4
             }
             Command::Queue(CheckpointChecked { .. }) => StorageFormat::V4,
@@ -107,7 +109,9 @@ impl Command {
                 | CancelWaiting { .. },
             ) => StorageFormat::V3,
             Command::Drain(drain::Command::Start { drain, .. }) if drain.suspends_jobs => StorageFormat::V3,
-            Command::Queue(Submit(new)) if !is_default(&new.spec.options) => StorageFormat::V3,
+            Command::Queue(Submit(new)) if !is_default(&new.spec.options) => {
+                new.spec.options.required_format()
+            }
             Command::Queue(Ended { usage, .. }) if usage.gain_basis.is_some() => StorageFormat::V3,
             Command::Queue(DeclareDevices { .. } | GuestCpu { .. } | Unclaim { .. })
             | Command::Membership(Promote { .. } | Demote { .. } | ConfirmDemotion { .. }) => {
@@ -130,7 +134,11 @@ impl JobSpec {
     /// Returns the oldest storage format that can express this description.
     #[must_use]
     pub fn required_format(&self) -> StorageFormat {
-        if is_default(&self.options) { StorageFormat::for_fields_of(self) } else { StorageFormat::V3 }
+        if is_default(&self.options) {
+            StorageFormat::for_fields_of(self)
+        } else {
+            self.options.required_format()
+        }
     }
 }
 

@@ -172,6 +172,12 @@ pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
         /// Retry a failed task up to this many times
         flag("retries N", Amount, |text| parse_at_most(text, RETRIES_MAX), |job, n| job.spec.retries = n)
             .shown(|job| Some(job.request?.retries).filter(|count| *count > 0).map(|n| n.to_string()));
+        /// Save each running task this often, such as 30m. After a loss it continues at its home from there, with its open
+        /// outputs cut back. This implies --restart always, and like that declares that the job may repeat work
+        flag("checkpoint-every TIME", Amount, parse_duration_with_unit, |job, interval| {
+            (job.spec.options.checkpoint_interval_ms, job.spec.restart) = (Some(to_ms(interval)), Restart::Always);
+        })
+            .shown(|job| job.request?.checkpoint_interval_ms.map(job.units.ms));
         /// Whether to restart a task that was lost with its home or guest node: `always` or `never`. A restart may repeat
         /// work that was already done
         flag("restart WHEN", Text, str::parse::<Restart>, |job, when| job.spec.restart = when)

@@ -93,9 +93,13 @@ impl Launch {
         }
     }
 
+    pub(crate) fn is_of_array(&self) -> bool {
+        self.setting.env.iter().any(|(name, _)| name == TASK_INDEX_ENV.as_bytes())
+    }
+
     /// Encodes the description for a record's `launch` file.
     pub(crate) fn encode(&self) -> io::Result<Vec<u8>> {
-        let format = if is_default(&self.options) { StorageFormat::V2 } else { StorageFormat::V3 };
+        let format = self.options.required_format().max(StorageFormat::V2);
         stored::encode(self, format).map_err(io::Error::other)
     }
 }

@@ -12,12 +12,14 @@ use cluster::queue::Command;
 use cluster::{ClusterHandle, Command as ClusterCommand, ProposeError};
 
 pub mod away;
+pub mod boot;
 pub mod capacity;
 pub mod devices;
 pub mod end_report;
 pub mod file_pattern;
 pub mod launch;
 pub mod limits;
+pub mod outlook;
 pub mod output;
 mod owner;
 pub mod parent;

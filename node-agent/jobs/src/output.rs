@@ -7,7 +7,7 @@
 use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use itertools::Itertools;
@@ -57,6 +57,14 @@ impl Stream {
         let link = if_exists(fs::read_link(self.file_path(dir, FIRST_OFFSET_LINK_EXTENSION)))?;
         link.map_or(Ok(0), |number| number.to_string_lossy().parse().map_err(io::Error::other))
     }
+
+    fn set_first_kept_offset(self, dir: &Path, offset: u64) -> io::Result<()> {
+        let new = self.file_path(dir, "new");
+        // A killed agent may have left this temporary link behind.
+        let _ = fs::remove_file(&new);
+        symlink(offset.to_string(), &new)?;
+        fs::rename(new, self.file_path(dir, FIRST_OFFSET_LINK_EXTENSION))
+    }
 }
 
 /// Writes one output stream to its files.
@@ -78,9 +86,8 @@ impl OutputWriter {
 
     /// Creates writers that continue the output in `dir`.
     pub(crate) fn continuing_pair(dir: &Path) -> io::Result<[OutputWriter; 2]> {
-        let length = |stream: Stream| Ok::<_, io::Error>(read(dir, stream, u64::MAX)?.offset);
         let turn_counts = Stream::ALL.map(|stream| turns::read(dir, stream, 0, usize::MAX).len());
-        Ok(OutputWriter::pair_at(dir, [length(Stream::Out)?, length(Stream::Err)?], turn_counts))
+        Ok(OutputWriter::pair_at(dir, lengths(dir)?, turn_counts))
     }
 
     fn pair_at(dir: &Path, lengths: [u64; 2], turn_counts: [usize; 2]) -> [OutputWriter; 2] {
@@ -139,6 +146,33 @@ impl OutputWriter {
             let _ = file.set_len(file_offset);
         })
     }
+}
+
+/// Returns the length of each of [`Stream::ALL`].
+pub(crate) fn lengths(dir: &Path) -> io::Result<[u64; 2]> {
+    let length = |stream: Stream| Ok::<_, io::Error>(read(dir, stream, u64::MAX)?.offset);
+    Ok([length(Stream::Out)?, length(Stream::Err)?])
+}
+
+/// Removes what has been stored since the streams had these lengths. No writer may exist.
+pub(crate) fn cut_back(dir: &Path, lengths: [u64; 2]) -> io::Result<()> {
+    for (stream, length) in Stream::ALL.into_iter().zip(lengths) {
+        let (last, numbers) = (length / SEGMENT_BYTES, segment_numbers(dir, stream));
+        let is_discarded =
+            stream.first_kept_offset(dir)? > length || !numbers.contains(&last) && length % SEGMENT_BYTES > 0;
+        if is_discarded {
+            stream.set_first_kept_offset(dir, length)?;
+        }
+        for number in numbers.into_iter().rev().filter(|number| *number > last) {
+            fs::remove_file(stream.file_path(dir, number))?;
+        }
+        let mut options = File::options();
+        let file =
+            options.write(true).create(true).truncate(false).mode(0o600).open(stream.file_path(dir, last))?;
+        file.set_len(length % SEGMENT_BYTES)?;
+        turns::cut_back(dir, stream, length)?;
+    }
+    Ok(())
 }
 
 /// Makes the contents of the output files in `dir` survive a power cut.
@@ -287,6 +321,25 @@ mod tests {
             read(dir.path(), Stream::Out, u64::MAX).unwrap(),
             OutputChunk { offset: end, ..OutputChunk::default() }
         );
+    }
+
+    #[test]
+    fn output_continues_where_it_is_cut_back() {
+        for (later_bytes, kept) in
+            [(5, &b"oldnew"[..]), (SEGMENT_BYTES, b"oldnew"), (SEGMENTS_KEPT * SEGMENT_BYTES, b"new")]
+        {
+            let dir = tempfile::tempdir().unwrap();
+            let [mut out, mut err] = OutputWriter::pair(dir.path());
+            out.write(b"old");
+            let saved = lengths(dir.path()).unwrap();
+            err.write(b"later");
+            out.write(&vec![b'x'; usize::try_from(later_bytes).unwrap()]);
+            cut_back(dir.path(), saved).unwrap();
+            OutputWriter::continuing_pair(dir.path()).unwrap()[0].write(b"new");
+            assert_eq!(read_all(dir.path(), 0).1, kept);
+            assert_eq!(lengths(dir.path()).unwrap(), [6, 0]);
+            assert_eq!(read(dir.path(), Stream::Out, 0).unwrap().turns, []);
+        }
     }
 
     #[test]

@@ -35,6 +35,8 @@ mod attempt;
 mod copy;
 mod kept;
 mod link;
+mod missing;
+mod periodic;
 mod pool;
 mod renewal;
 mod resume;

@@ -13,7 +13,7 @@ use cluster::queue::Queue;
 use machine::units::format_mib;
 
 use crate::output::{OutputSegment, blocks_to_leave_free};
-use crate::record::TaskRecord;
+use crate::record::{TaskRecord, sweep_code_stores};
 
 /// Enforces the per-user disk quota for one directory of task records.
 #[derive(Debug)]
@@ -105,7 +105,7 @@ impl DiskQuota {
             let is_finished = cached.is_some() || (is_over && record.has_no_process());
             if is_finished && cached.is_none() {
                 // The queue ends a suspended task without its home.
-                record.remove_checkpoint();
+                record.remove_all_checkpoints();
             }
             let size = cached.unwrap_or_else(|| measure_record(record.dir()));
             let checkpoint_bytes =
@@ -119,6 +119,9 @@ impl DiskQuota {
             } else {
                 usage.running_records.push(record);
             }
+        }
+        for (uid, bytes) in sweep_code_stores(&self.records_dir) {
+            users.entry(uid).or_default().checkpoint_bytes += bytes;
         }
         users
     }
@@ -165,23 +168,28 @@ fn measure_record(dir: &Path) -> RecordSize {
     })
 }
 
-/// Checks that the checkpoint of `record`, which belongs to user `uid`, may have this size.
-pub(crate) fn check_checkpoint_size(record: &TaskRecord, uid: u32, bytes: u64) -> io::Result<()> {
+/// Returns the most that the checkpoints of `record` may take together, and which limit that is.
+pub(crate) fn checkpoint_room(record: &TaskRecord, uid: u32) -> io::Result<(u64, &'static str)> {
     let (disk, dir) = (rustix::fs::statvfs(record.dir())?, record.dir().parent().unwrap_or(Path::new("/")));
     let others =
         TaskRecord::list(dir).into_iter().filter(|(_, other)| other != record && !other.is_empty_marker());
     let others = others.filter_map(|(_, other)| other.checkpoint_usage()).filter(|(owner, _)| *owner == uid);
     let share = user_share_bytes(disk.f_blocks.saturating_mul(disk.f_frsize));
-    let in_share = share.saturating_sub(others.map(|(_, bytes)| bytes).sum());
+    let in_share = share.saturating_sub(others.map(|(_, bytes)| bytes).sum::<u64>() + record.code_bytes(uid));
     let free_blocks = disk.f_bavail.saturating_sub(blocks_to_leave_free(disk.f_blocks, disk.f_frsize));
     let on_disk =
         free_blocks.saturating_mul(disk.f_frsize) + record.checkpoint_usage().map_or(0, |(_, own)| own);
-    let (left, place) =
-        if in_share < on_disk { (in_share, "in its user's share of") } else { (on_disk, "on") };
+    Ok(if in_share < on_disk { (in_share, "in its user's share of") } else { (on_disk, "on") })
+}
+
+/// Checks that the checkpoints of `record`, which belongs to user `uid`, may have this size together.
+pub(crate) fn check_checkpoint_size(record: &TaskRecord, uid: u32, bytes: u64) -> io::Result<()> {
+    let (left, place) = checkpoint_room(record, uid)?;
     if bytes <= left {
         return Ok(());
     }
-    let (needed, left) = (format_mib(bytes), format_mib(left));
+    // Rounding must not make the two look equal.
+    let (needed, left) = (format_mib(bytes.next_multiple_of(1 << 20)), format_mib(left >> 20 << 20));
     Err(io::Error::other(format!(
         "its checkpoint needs {needed}, and {left} are left {place} its home's disk"
     )))

@@ -21,7 +21,7 @@ use crate::devices::{self, Gpus};
 use crate::end_report::EndReport;
 use crate::launch::failure_to_attempt_end;
 use crate::parent::starter::{JobParent, ParentStarter};
-use crate::record::{FinalStatus, RecordState, StartedProcess, TaskRecord};
+use crate::record::{AttemptProgress, FinalStatus, RecordState, StartedProcess, TaskRecord};
 use crate::slurm::HomeNames;
 use crate::step::{AttemptAction, DesiredState, next_action};
 use crate::{owner, propose, tree};
@@ -30,7 +30,7 @@ mod claim;
 mod suspension;
 
 pub use claim::ClaimRequest;
-pub use suspension::{SuspensionReport, kill_kept_processes, wake_parent};
+pub use suspension::{SuspensionReport, kill_kept_processes, terminate_for_shutdown, wake_parent};
 
 /// Brings one attempt of a task into the state that the job queue wants: claims, starts or stops it, or reports its
 /// result.
@@ -98,6 +98,9 @@ pub enum ReconcileError {
     /// The job's user or groups cannot be checked.
     #[error("its home node cannot look up its user: {0}")]
     UserLookup(#[from] NoAnswer),
+    /// The attempt [waits](crate::boot) for this path, which only its owner may learn.
+    #[error("its home has just booted, and it waits for a file that is missing")]
+    LatePath(String),
 }
 
 impl AttemptReconciler {
@@ -150,6 +153,10 @@ impl AttemptReconciler {
             self.pass_suspend_request(&state, desired, report).await?;
             self.report_stored_script().await?;
             self.pass_time_limit(&state).await?;
+            self.report_periodic_failure(report).await?;
+            let late = self.access_record("read its record", |record| Ok(record.missing_path())).await?;
+            let late_error =
+                || late.clone().map_or(Ok(None), |(path, _)| Err(ReconcileError::LatePath(path)));
             let program = match &state {
                 RecordState::ParentAlive(started) => started.clone(),
                 _ => None,
@@ -157,6 +164,17 @@ impl AttemptReconciler {
             match (next_action(desired, state.phase(self.reported_suspensions())), program) {
                 (AttemptAction::Start, _) if self.record.keeps_processes() => {
                     return self.resume_kept_processes(state).await.map(|()| None);
+                }
+                // A claim would not outlast the next reboot.
+                (AttemptAction::Start, _)
+                    if late.is_some() && self.suspend_cause.is_some() && self.reported_suspensions() == 0 =>
+                {
+                    return self.unclaim_task().await.map(|()| None);
+                }
+                (AttemptAction::Start, _)
+                    if late.as_ref().is_some_and(|(_, age)| *age < LATE_PATH_INTERVAL) =>
+                {
+                    return late_error();
                 }
                 (AttemptAction::Start, _) => {
                     self.pass_devices().await?;
@@ -169,7 +187,7 @@ impl AttemptReconciler {
                         let started = started.map_err(|error| classify_error("start it", &error))?;
                         started.start(None);
                         *parent = Some(started);
-                        return Ok(None);
+                        return late_error();
                     };
                     let state = self.access_record("read its record", TaskRecord::inspect).await?;
                     self.record_end(state, end).await?;
@@ -179,9 +197,7 @@ impl AttemptReconciler {
                     return Ok(None);
                 }
                 (AttemptAction::ReportSuspension, _) => {
-                    if self.report_suspension(state, report).await? {
-                        return Ok(None);
-                    }
+                    return self.report_suspension(state, report).await.map(|()| None);
                 }
                 (AttemptAction::ReportStart, Some(started)) => {
                     self.propose_update(Command::Started { task, attempt, node, pid: started.pid }).await?;
@@ -205,6 +221,7 @@ impl AttemptReconciler {
                     drop(state);
                     return self.report_unusable_checkpoint().await.map(|()| None);
                 }
+                (AttemptAction::Wait, None) => return late_error(),
                 (AttemptAction::Wait | AttemptAction::ReportStart | AttemptAction::Stop, program) => {
                     return Ok(program);
                 }
@@ -392,7 +409,10 @@ impl AttemptReconciler {
         if let Some(started) = &started {
             tree::kill_after(started, Duration::ZERO).await;
         }
-        self.access_record("record its result", move |record| record.write_status(&lock, &status)).await
+        let progress =
+            AttemptProgress { suspensions: self.reported_suspensions(), run_ms: self.earlier_run_ms() };
+        self.access_record("record its result", move |record| record.write_end(&lock, &status, progress))
+            .await
     }
 
     /// Runs `work` on the attempt's record in a blocking thread. `what` names the step in the error message.
@@ -451,3 +471,6 @@ fn is_disk_failure(error: &io::Error) -> bool {
     matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem)
         || error.raw_os_error() == Some(Errno::IO.raw_os_error())
 }
+
+/// How often an attempt looks again for a path that may yet be mounted.
+const LATE_PATH_INTERVAL: Duration = Duration::from_secs(2);

@@ -18,6 +18,10 @@
 //! | `time-counts` | the agent | nothing; the time limit runs on during the suspension |
 //! | `not-suspended` | the parent | why it has refused that request |
 //! | `checkpoint` | the parent | the saved program, or only its memory; it is locked while the processes are kept, and its mode holds marks |
+//! | `periodic` | the parent | which of `periodic-first` and `periodic-second` is the latest periodic checkpoint, and the attempt's state then |
+//! | `periodic-failure` | the parent | why the latest one has failed; `periodic-failure-unreported` marks that as news |
+//! | `code`, `periodic-code` | the parent's helper | links to the copies of each checkpoint's code |
+//! | `missing` | the parent | the path for which the attempt [waits](super::boot) |
 //! | `temporary-files` | the agent, after a reboot | the checkpoint's [temporary files](super::temporary_files) at the end of the last boot |
 //! | `temporary-files.latest` | a shutdown | their state in this boot, written as `.next` |
 //! | `temporary-files.existed` | the agent, after a reboot | the entries that it has created or found, so that they are not created twice |
@@ -27,7 +31,8 @@
 //! | `stdout.turns`, `stderr.turns` | the parent | the [order](super::output) of the two streams |
 //! | `stdout.first`, `stderr.first` | the agent, for the [quota](super::quota) | offset of the first valid output |
 //!
-//! Beside the records, `recreated-UID` lists the deleted temporary files that have come back for a user's tasks, and `boot`
+//! Beside the records, `code-UID` has the code of all checkpoints of a user, `last-boot` names the boot of the last agent,
+//! `recreated-UID` lists the deleted temporary files that have come back for a user's tasks, and `boot`
 //! names the boot to which the files `temporary-files.latest` belong, and what writes them.
 //!
 //! Space for `program` and `status` is reserved before anything is started, so that a full disk cannot lose either.
@@ -44,6 +49,7 @@ use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use cluster::queue::{AttemptEnd, OsBytes, TaskId};
 use machine::procfs;
@@ -59,10 +65,15 @@ use crate::step::RecordPhase;
 use crate::tree;
 use crate::usage::HomeUsage;
 
+mod code;
+mod periodic;
 mod started;
 mod suspension;
 mod updates;
 
+pub(crate) use code::{CheckpointKind, sweep_code_stores};
+pub(crate) use periodic::{AttemptProgress, HEARTBEAT_INTERVAL};
+pub use periodic::{PendingRollback, PeriodicCheckpoint};
 pub use started::StartedProcess;
 pub use suspension::{Keeping, SuspendedAttempt};
 pub(crate) use updates::Mark;
@@ -441,8 +452,19 @@ impl TaskRecord {
     /// Fails if the file cannot be written.
     pub(crate) fn write_status(&self, _lock: &RecordLock, status: &FinalStatus) -> io::Result<()> {
         self.write_json(STATUS_FILE, status)?;
-        self.remove_checkpoint();
+        self.remove_all_checkpoints();
         Ok(())
+    }
+
+    /// Records the path for which the attempt waits, or that it waits for none.
+    pub(crate) fn set_missing_path(&self, path: Option<&str>) -> io::Result<()> {
+        path.map_or_else(|| self.remove_if_exists(MISSING_FILE), |path| self.write_json(MISSING_FILE, &path))
+    }
+
+    /// Returns that path, and how long ago it was looked for.
+    pub(crate) fn missing_path(&self) -> Option<(String, Duration)> {
+        let written_at = fs::metadata(self.dir.join(MISSING_FILE)).ok()?.modified().ok()?;
+        Some((self.read_json(MISSING_FILE).ok()??, written_at.elapsed().unwrap_or(Duration::MAX)))
     }
 
     /// Notifies the job's parent process that the program and all its descendants are being terminated.
@@ -492,6 +514,14 @@ impl TaskRecord {
         fs::rename(self.write_temporary(name, value)?, self.dir.join(name))
     }
 
+    /// Like [`TaskRecord::write_json`], so that the new content survives a power cut.
+    fn write_json_durably<T: Serialize>(&self, name: &str, value: &T) -> io::Result<()> {
+        let new = self.write_temporary(name, value)?;
+        File::open(&new)?.sync_all()?;
+        fs::rename(new, self.dir.join(name))?;
+        self.sync_file(name)
+    }
+
     /// Writes the temporary file of `name`, and returns its path.
     fn write_temporary<T: Serialize>(&self, name: &str, value: &T) -> io::Result<PathBuf> {
         let mut text = serde_json::to_vec(value)?;
@@ -531,6 +561,8 @@ const STARTED_PROCESS_FILE: &str = "program";
 const STORED_SCRIPT_FILE: &str = "stored-script";
 
 const AWAY_FILE: &str = "away";
+
+const MISSING_FILE: &str = "missing";
 
 const STATUS_FILE: &str = "status";
 

@@ -15,6 +15,7 @@
 //! 5. A record says "suspended", durably, only from when all processes are dead, or frozen and bound to die with their
 //!    helper, until just before they run again. A checkpoint is restored only once that helper has gone. So it is
 //!    restored at most once, and never beside its original.
+//!    A periodic checkpoint becomes that of a suspension only after a loss, when all processes are dead.
 
 use cluster::queue::{AttemptEnd, Task, TaskState};
 
@@ -28,7 +29,7 @@ pub enum DesiredState {
     },
     /// The attempt was cancelled or requeued.
     Cancelled,
-    /// The attempt is suspended, and only its end is to be reported.
+    /// The attempt is suspended, and only its end or a rollback is to be reported.
     Suspended,
 }
 
@@ -105,9 +106,10 @@ pub fn next_action(desired: DesiredState, phase: RecordPhase) -> AttemptAction {
         (DesiredState::Cancelled, RecordPhase::Suspended { .. }) => {
             AttemptAction::RecordEnd(AttemptEnd::Signal(libc::SIGKILL))
         }
-        (DesiredState::Running { .. }, RecordPhase::Suspended { is_reported: false }) => {
-            AttemptAction::ReportSuspension
-        }
+        (
+            DesiredState::Running { .. } | DesiredState::Suspended,
+            RecordPhase::Suspended { is_reported: false },
+        ) => AttemptAction::ReportSuspension,
         (
             DesiredState::Running { .. },
             RecordPhase::NotStarted | RecordPhase::Suspended { is_reported: true },

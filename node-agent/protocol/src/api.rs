@@ -25,6 +25,7 @@ pub mod details;
 mod forward;
 pub mod job_client;
 pub mod jobs;
+pub mod outlook;
 pub mod pages;
 pub mod port_directory;
 pub mod queue;
@@ -276,6 +277,8 @@ pub enum Request {
         /// When the program was first started.
         started_unix_ms: u64,
     },
+    /// Asks what a loss would do to tasks whose home the receiver is. Reply: `Outlook`.
+    Outlook(outlook::OutlookQuery),
 }
 
 impl Request {
@@ -460,4 +463,6 @@ pub enum Response {
     Restores(Vec<runs::Restore>),
     /// Reply to the `TemporaryUse` request.
     TemporaryUse(machine::runs::TemporaryUse),
+    /// Reply to the `Outlook` request.
+    Outlook(Vec<outlook::Outlook>),
 }

@@ -70,6 +70,8 @@ pub(crate) fn required_format(request: &Request) -> StorageFormat {
         Request::Register { .. } => StorageFormat::V1,
         // The cluster of an agent that ignores `may_become_server` wants no further servers.
         Request::TokenCreate { further_uses: 0, .. } => StorageFormat::V1,
+        Request::Outlook(_) => StorageFormat::V4,
+        Request::AtNode { request, .. } if matches!(**request, Request::Outlook(_)) => StorageFormat::V4,
         Request::SetRole { .. } | Request::Rates | Request::MoveAlone(_) => StorageFormat::V2,
         Request::Settings | Request::UserMismatches | Request::NodeWork { .. } => StorageFormat::V2,
         Request::AtNode { .. } | Request::Signal { .. } | Request::PrivateDetails => StorageFormat::V2,

@@ -30,7 +30,7 @@ pub enum StorageFormat {
     V2,
     /// Adds the stored scripts of jobs.
     V3,
-    /// Adds suspended tasks that are not saved, or that keep memory and devices.
+    /// Adds suspended tasks that are not saved, or that keep memory and devices, and periodic checkpoints.
     V4,
 }
 

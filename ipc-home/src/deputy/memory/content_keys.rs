@@ -25,6 +25,7 @@ use machine::pid::LocalPid;
 use machine::procfs;
 use machine::sys::{lease, stat};
 use migration::pinned::PinnedFile;
+use migration::travel::name_caches::NssCache;
 use migration::travel::pages::PAGE;
 use rustix::fs::{StatVfsMountFlags, fstatvfs, major, minor};
 
@@ -32,7 +33,6 @@ use super::files::file_mappings;
 use super::generations::Generations;
 use super::leases::{FileLeases, file_id};
 use super::mounts::Mounts;
-use super::name_caches::NssCache;
 use crate::store::{ContentKey, DESCRIBED_MAPPINGS_MAX, FileVersion, MappedContent};
 
 /// Gives keys to the files that a family maps.

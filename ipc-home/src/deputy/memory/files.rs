@@ -12,12 +12,12 @@ use machine::sys::kernel;
 use machine::sys::procmap::{self, FileMapping};
 use machine::units::to_usize;
 use migration::pinned::PinnedFile;
+use migration::travel::name_caches::NssCache;
 use migration::travel::pages::PageRun;
 use migration::travel::shared;
 
 use super::content_keys::ContentKeys;
 use super::leases::{FileLeases, file_id};
-use super::name_caches::NssCache;
 use crate::deputy::Deputy;
 use crate::store::{FetchedContents, MappedContent};
 

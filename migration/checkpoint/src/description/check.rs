@@ -4,7 +4,7 @@ use machine::sys::ptrace::SigInfo;
 use machine::sys::signal;
 use migration::travel::image::ProcessImage;
 
-use super::{AreaOwner, Description, FileKind, Object, Process, RunningProcess, WATCH_ID_MAX};
+use super::{AreaOwner, CopyPlace, Description, Object, Process, RunningProcess, WATCH_ID_MAX};
 use crate::content::block_count;
 use crate::skeleton::Plan;
 
@@ -23,9 +23,10 @@ impl Description {
         require(self.open_files.iter().all(|open| self.is_valid_object(&open.object)), "open files")?;
         let has_owner = |owner| match owner {
             AreaOwner::Process(index) => self.processes.get(index).and_then(Process::running).is_some(),
-            AreaOwner::File(index) => {
-                self.files.get(index).is_some_and(|file| matches!(file.kind, FileKind::Unlinked { .. }))
-            }
+            AreaOwner::File(index) => self
+                .files
+                .get(index)
+                .is_some_and(|file| !file.is_needed() || file.copy == Some(CopyPlace::Content)),
         };
         require(self.areas.iter().all(|area| has_owner(area.owner)), "memory areas")?;
         let mut ranges = self.areas.iter().flat_map(|area| &area.ranges);
@@ -77,6 +78,7 @@ impl Description {
             | Object::Event { .. }
             | Object::Epoll(_)
             | Object::Signals(_)
+            | Object::Sender { .. }
             | Object::Listener { .. } => true,
         }
     }

@@ -4,11 +4,12 @@ use std::cell::Cell;
 use std::fs::{File, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
 
 use machine::procfs;
 use machine::user_files::PathFd;
+use migration::travel::name_caches::NssCache;
 use rustix::fs::{MemfdFlags, Mode, OFlags, SealFlags, fcntl_setfl, memfd_create, openat};
 use rustix::io::Errno;
 
@@ -64,6 +65,12 @@ impl FileCopy {
     }
 
     pub(super) fn finish(self, saved: &SavedFile) -> io::Result<()> {
+        if let Some(cache) = saved.path.as_path().to_str().and_then(NssCache::from_path) {
+            let mut header = [0; NSS_HEADER_BYTES];
+            let length = self.file.read_at(&mut header, 0)?;
+            cache.mark_header_unusable(&mut header);
+            self.file.write_all_at(&header[..length], 0)?;
+        }
         saved.attributes.iter().try_for_each(|attributes| attributes.apply(&self.file, self.is_memfd))
     }
 }
@@ -96,4 +103,5 @@ fn create_in_memory(saved: &SavedFile) -> io::Result<File> {
     Ok(executable.map_or_else(|| create(MemfdFlags::empty()), Ok)?.into())
 }
 
+const NSS_HEADER_BYTES: usize = 64;
 const MEMFD_NAME_BYTES_MAX: usize = 249;

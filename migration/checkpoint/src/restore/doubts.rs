@@ -63,7 +63,7 @@ pub(super) enum Obstacle {
     OtherInode,
     #[error("it is not the one that the program was using, but has taken its name")]
     OtherFile,
-    #[error("a System V object that the program has used is gone, and another may get its ID")]
+    #[error("it lacks a System V object that the program has used, and another may get that ID")]
     IpcObject,
 }
 

@@ -3,7 +3,7 @@
 //! The tree may need nearly all descriptors that its user can have, so the checked files are not held open. Each descriptor
 //! that the tree gets is compared with the file that has been checked instead.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -57,7 +57,8 @@ impl Description {
 
     /// Describes a file that would keep a frozen job from being restored exactly now.
     pub(crate) fn first_changed_file(&self) -> Option<String> {
-        let Err(error) = Files::check(self, GrownOutput::KeepAppended) else {
+        let Err(error) = Files::check_except(self, GrownOutput::KeepAppended, &self.replaceable_files())
+        else {
             return self.first_replaced_path().map(|path| format!("{path} has been replaced"));
         };
         match error {
@@ -67,7 +68,7 @@ impl Description {
     }
 
     /// Opens what is now at a used path, unless its owner or mode show that it is another file.
-    fn pin(&self, path: &Path, is_written: bool) -> Result<PathFd, FileState> {
+    pub(super) fn pin(&self, path: &Path, is_written: bool) -> Result<PathFd, FileState> {
         let found = PathFd::locate(path).map_err(FileState::Unreadable)?;
         self.ownership_change(path, &found, is_written).map_or(Ok(found), |how| Err(FileState::Replaced(how)))
     }
@@ -134,11 +135,21 @@ fn identity(file: &Metadata) -> Identity {
 
 impl<'a> Files<'a> {
     pub(super) fn check(tree: &'a Description, policy: GrownOutput) -> Result<Files<'a>, RestoreError> {
+        Files::check_except(tree, policy, &BTreeSet::new())
+    }
+
+    fn check_except(
+        tree: &'a Description,
+        policy: GrownOutput,
+        skipped: &BTreeSet<usize>,
+    ) -> Result<Files<'a>, RestoreError> {
         let (mut changed, mut refused, mut grown) = (Vec::new(), Vec::new(), Vec::new());
         let mut checked = HashMap::new();
         let locked: HashSet<usize> = tree.locks().map(|(file, _)| file).collect();
         let watched: HashSet<usize> = tree.watched_files().collect();
-        for (index, file) in tree.files.iter().enumerate().filter(|(_, file)| file.is_needed()) {
+        for (index, file) in
+            tree.files.iter().enumerate().filter(|(index, file)| file.is_needed() && !skipped.contains(index))
+        {
             let path = file.path.as_path();
             let state = match tree.pin(path, file.is_output()) {
                 Ok(found) => {

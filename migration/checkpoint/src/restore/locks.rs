@@ -4,9 +4,12 @@
 //! files are compared once more after that. The restore never waits for a lock.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
 
 use machine::pid::HomePid;
 use machine::sys::Errno;
@@ -22,10 +25,6 @@ use crate::description::{Description, Lock, LockKind, SavedFile, SavedPath};
 /// Fails if another program has changed a locked file, or holds a lock of the tree. This must precede the creation of any
 /// file: an old journal beside a database that has changed since would corrupt it.
 pub(super) fn check_unused(tree: &Description) -> Result<(), RestoreError> {
-    let mut by_file: BTreeMap<usize, BTreeSet<&Lock>> = BTreeMap::new();
-    for (file, lock) in tree.locks().filter(|(file, _)| tree.files[*file].is_needed()) {
-        by_file.entry(file).or_default().insert(lock);
-    }
     let describe_change = |file: &SavedFile| match tree.state_of(file) {
         FileState::Unchanged => None,
         // It may be a temporary file.
@@ -33,11 +32,48 @@ pub(super) fn check_unused(tree: &Description) -> Result<(), RestoreError> {
         state => Some(state.describe(file.path.as_path())),
     };
     let changed: Vec<String> =
-        by_file.keys().filter_map(|file| describe_change(&tree.files[*file])).collect();
+        locks_by_file(tree).keys().filter_map(|file| describe_change(&tree.files[*file])).collect();
     if !changed.is_empty() {
         return Err(RestoreError::ChangedFiles(changed));
     }
-    for (file, locks) in by_file {
+    check_uncontested(tree)
+}
+
+fn locks_by_file(tree: &Description) -> BTreeMap<usize, BTreeSet<&Lock>> {
+    let mut by_file: BTreeMap<usize, BTreeSet<&Lock>> = BTreeMap::new();
+    for (file, lock) in tree.locks().filter(|(file, _)| tree.files[*file].is_needed()) {
+        by_file.entry(file).or_default().insert(lock);
+    }
+    by_file
+}
+
+/// Returns whether a file has a format whose library locks it only for its own sake. Comparing it then shows all that another
+/// holder can have done.
+pub(super) fn guards_only_itself(path: &SavedPath) -> bool {
+    database_of(path.as_path()).is_some() || has_magic(path.as_path(), HDF5_MAGIC)
+}
+
+/// Returns the SQLite database that a file is, or that it is a journal of.
+pub(super) fn database_of(path: &Path) -> Option<&Path> {
+    let name = path.as_os_str().as_bytes();
+    let database = DATABASE_SUFFIXES.iter().find_map(|suffix| name.strip_suffix(suffix.as_bytes()));
+    Some(Path::new(OsStr::from_bytes(database.unwrap_or(name))))
+        .filter(|database| has_magic(database, SQLITE_MAGIC))
+}
+
+fn has_magic(path: &Path, magic: &[u8]) -> bool {
+    PathFd::locate(path).is_ok_and(|found| starts_with(&found, magic))
+}
+
+fn starts_with(file: &PathFd, magic: &[u8]) -> bool {
+    let mut start = vec![0; magic.len()];
+    let mut read = || file.reopen(OFlags::RDONLY | OFlags::NONBLOCK)?.read_exact_at(&mut start, 0);
+    file.metadata().is_file() && read().is_ok() && start == magic
+}
+
+/// Fails if another program holds a lock of the tree.
+pub(super) fn check_uncontested(tree: &Description) -> Result<(), RestoreError> {
+    for (file, locks) in locks_by_file(tree) {
         let path = &tree.files[file].path;
         let found = PathFd::locate(path.as_path()).ok();
         let found = found.filter(|found| found.metadata().is_file() || found.metadata().is_dir());
@@ -53,19 +89,12 @@ pub(super) fn check_unused(tree: &Description) -> Result<(), RestoreError> {
 /// that it has opened, as SQLite does before it writes. That holds no lock between two transactions.
 pub(super) fn with_other_inodes(tree: &Description) -> impl Iterator<Item = &SavedPath> {
     let locked: BTreeSet<usize> = tree.locks().map(|(file, _)| file).collect();
-    let is_database = |found: &PathFd| {
-        let mut start = [0; SQLITE_MAGIC.len()];
-        let read = found
-            .reopen(OFlags::RDONLY | OFlags::NONBLOCK)
-            .and_then(|file| file.read_exact_at(&mut start, 0));
-        read.is_ok() && start == *SQLITE_MAGIC
-    };
     tree.files.iter().zip(&tree.inodes).enumerate().filter_map(move |(index, (file, inode))| {
         let is_locked = locked.contains(&index);
         (file.is_needed() && (is_locked || file.is_output())).then_some(())?;
         let found = PathFd::locate(file.path.as_path()).ok()?;
         let is_another = found.metadata().is_file() && found.metadata().ino() != *inode;
-        (is_another && (is_locked || is_database(&found))).then_some(&file.path)
+        (is_another && (is_locked || starts_with(&found, SQLITE_MAGIC))).then_some(&file.path)
     })
 }
 
@@ -125,4 +154,7 @@ impl Lock {
     }
 }
 
-const SQLITE_MAGIC: &[u8; 16] = b"SQLite format 3\0";
+pub(super) const DATABASE_SUFFIXES: [&str; 3] = ["-journal", "-wal", "-shm"];
+
+const SQLITE_MAGIC: &[u8] = b"SQLite format 3\0";
+const HDF5_MAGIC: &[u8] = b"\x89HDF\r\n\x1a\n";

@@ -5,8 +5,10 @@
 
 use std::io;
 use std::os::fd::BorrowedFd;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
+use itertools::Itertools;
 use machine::accounts::user_name;
 use machine::exit::{ExitCode, Failure, error_chain};
 use machine::mark::RunMark;
@@ -20,7 +22,7 @@ use migration::process::tracee::{Stopped, TraceError, Waiter};
 use rustix::process::Resource;
 
 use crate::content::{self, ContentIndex, Progress, Store, Stores};
-use crate::description::{AreaOwner, Description, Life};
+use crate::description::{AreaOwner, Description, Life, Omission};
 use crate::file::{CheckpointFile, FormatError};
 use crate::link::Link;
 use crate::mounts::HiddenFiles;
@@ -32,6 +34,7 @@ use open_files::{MappedOpenFiles, OpenFiles};
 use process::EmptyProcess;
 use tuning::{Tuner, with_group_of};
 
+mod code;
 mod copies;
 mod doubts;
 mod files;
@@ -41,6 +44,7 @@ mod memory;
 mod notifiers;
 mod open_files;
 mod process;
+mod rollback;
 mod settings;
 mod sockets;
 mod tcp;
@@ -48,9 +52,11 @@ mod temporary;
 mod terminals;
 mod tuning;
 
+pub use code::MissingCode;
 pub use doubts::GuessedFiles;
 pub use files::{FileState, GrownOutput};
 pub(crate) use journal_file::JOURNAL_PREFIX;
+pub use rollback::Rollback;
 pub use temporary::{DeletedFiles, create_temporary_files};
 pub(crate) use temporary::{
     EarlierRestores, earlier_restores, keep_from_cleaners, may_be_cleaned, undo_reboot,
@@ -74,6 +80,8 @@ pub enum RestoreError {
     ChangedFiles(Vec<String>),
     #[error("{}", .0.join("; "))]
     GrownFiles(Vec<String>),
+    #[error("{}", .0.join("; "))]
+    SharedOutputs(Vec<String>),
     #[error("another program has locked {0}")]
     Locked(String),
     #[error("it may need {}", lines.join(" and "))]
@@ -184,7 +192,8 @@ impl<'a> Restorer<'a> {
         let files = Files::check(tree, grown);
         let shifted = files.iter().flat_map(|files| open_files::shifted_directories(tree, files));
         lacking.extend(shifted.map(|path| (path.clone(), Obstacle::OtherPositions)));
-        let locked = files.iter().flat_map(|_| tree.locked_files());
+        let locked =
+            files.iter().flat_map(|_| tree.locked_files()).filter(|path| !locks::guards_only_itself(path));
         lacking.extend(locked.map(|path| (path.clone(), Obstacle::Unlocked)));
         lacking.extend(tree.doubtful_locks.iter().map(|path| (path.clone(), Obstacle::LockOfMapping)));
         lacking
@@ -236,6 +245,9 @@ impl<'a> Restorer<'a> {
                 }
             }
         }
+        let unused_copies = tree.files.iter().positions(|file| file.is_needed() && file.copy.is_some());
+        unused_copies.for_each(|index| stores.insert(AreaOwner::File(index), Store::Ignored));
+        checkpoint.read_stored_code(&stores)?;
         fill(checkpoint, &stores, &mut report)?;
         let program =
             LocalPid::new(*skeleton.pids.first().ok_or(io::Error::from(io::ErrorKind::InvalidData))?);
@@ -259,6 +271,25 @@ impl<'a> Restorer<'a> {
             marked,
             files,
             processes: threads,
+        })
+    }
+}
+
+impl Description {
+    /// Returns a directory or file that a restore needs, and that does not exist.
+    #[must_use]
+    pub fn first_missing_path(&self) -> Option<&Path> {
+        let is_on_other_mount = |path: &Path| {
+            let mut unsaved = self.temporary.iter().filter(|entry| entry.omission == Omission::Unrecorded);
+            unsaved.any(|entry| path.starts_with(entry.path.as_path()))
+        };
+        // The restore creates those, or they are gone for good.
+        let is_temporary = |path: &Path| {
+            crate::TEMPORARY_DIRECTORIES.iter().any(|top| path.starts_with(top)) && !is_on_other_mount(path)
+        };
+        let mut paths = self.directories().chain(self.used_paths());
+        paths.find(|path| {
+            !is_temporary(path) && !path.starts_with("/proc") && matches!(path.try_exists(), Ok(false))
         })
     }
 }

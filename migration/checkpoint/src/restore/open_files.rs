@@ -120,6 +120,10 @@ impl<'a> OpenFiles<'a> {
                         return Ok(opened.into());
                     }
                     Object::Socket { pair, end } => pairs[pair][end].try_clone()?.into(),
+                    Object::Sender { kind, ref address, ref end } => {
+                        let name = tree.processes.first().map_or("", |program| &program.name);
+                        sockets::create_sender(kind, address.as_ref().map(SavedPath::as_path), end, name)?
+                    }
                     Object::Tcp { connection, end } => connections[connection][end].try_clone()?,
                     Object::TcpListener(ref saved) => {
                         tcp::listen(saved, |socket| epolls.add_fired(index, socket))?

@@ -17,9 +17,9 @@ use migration::process::memory::read_words;
 use rustix::net::{self, AddressFamily, Shutdown, SocketAddrUnix, SocketFlags, SocketType, sockopt};
 
 use super::RestoreError;
-use super::files::Files;
+use super::files::{Files, file_error};
 use super::process::EmptyProcess;
-use crate::description::SocketPair;
+use crate::description::{SocketEnd, SocketPair};
 use crate::ownership::{is_own, set_group_and_mode};
 use crate::socket_options::{self, SO_BUF_LOCK, new_socket};
 
@@ -97,14 +97,41 @@ pub(super) fn fill_pair(saved: &SocketPair, sockets: &[File; 2]) -> io::Result<(
             net::shutdown(own, Shutdown::Read)?;
         }
     }
-    for (end, socket) in saved.ends.iter().zip(sockets) {
-        // The kernel reports twice the size that is set.
-        sockopt::set_socket_send_buffer_size(socket, end.send_buffer_bytes / 2)?;
-        // Linux before 5.14 neither has nor shows this record of the calls above.
-        let _ = sys::sockopt::set(socket.as_fd(), SO_BUF_LOCK, &[0; 4]);
-        socket_options::apply(socket, &end.options)?;
+    saved.ends.iter().zip(sockets).try_for_each(|(end, socket)| set_options(socket, end))
+}
+
+fn set_options(socket: &File, end: &SocketEnd) -> io::Result<()> {
+    // The kernel reports twice the size that is set.
+    sockopt::set_socket_send_buffer_size(socket, end.send_buffer_bytes / 2)?;
+    // Linux before 5.14 neither has nor shows this record of the calls that set a size.
+    let _ = sys::sockopt::set(socket.as_fd(), SO_BUF_LOCK, &[0; 4]);
+    socket_options::apply(socket, &end.options)
+}
+
+/// Returns a socket that is connected to the system's log again. A stream to the journal is labelled with `name`.
+pub(super) fn create_sender(
+    kind: u32,
+    address: Option<&Path>,
+    end: &SocketEnd,
+    name: &str,
+) -> Result<OwnedFd, RestoreError> {
+    let mut socket = File::from(new_socket(SocketType::from_raw(kind))?);
+    if let Some(address) = address {
+        let connected = SocketAddrUnix::new(address).and_then(|address| net::connect(&socket, &address));
+        // syslog(3) connects again if it cannot send a datagram.
+        if kind == SocketType::STREAM.as_raw() {
+            connected.map_err(io::Error::from).map_err(file_error("connect to", address))?;
+            if address.ends_with("stdout") {
+                // The header of sd_journal_stream_fd(3): the label, no unit, LOG_INFO, and four switches.
+                write!(socket, "{}\n\n6\n1\n0\n0\n0\n", name.replace('\n', " "))?;
+            }
+        }
     }
-    Ok(())
+    set_options(&socket, end)?;
+    if end.is_shut_for_reading {
+        net::shutdown(&socket, Shutdown::Read)?;
+    }
+    Ok(socket.into())
 }
 
 /// Returns a socket that has the address of a listener.

@@ -23,6 +23,7 @@ use super::SaveError;
 use super::descriptors::Opened;
 use super::files::FileTable;
 use super::outsiders::Outsiders;
+use super::services::{self, Service};
 use super::tcp::{TcpSockets, is_tcp};
 use super::tree::{FrozenTree, member_id};
 use crate::description::{
@@ -117,6 +118,18 @@ impl<'a> Channels<'a> {
             return self.save_listener(opened, &own, files);
         }
         let is_datagram = sockopt::socket_type(&own)? == SocketType::DGRAM;
+        let address = net::getpeername(&own).ok().flatten().map(socket_name);
+        let is_anonymous = socket_name(net::getsockname(&own)?).is_none();
+        let service = address.iter().flatten().find_map(|address| Service::at(address.as_path()));
+        let service = service.filter(|_| is_anonymous && !opened.is_standard_stream);
+        if service == Some(Service::Log) || is_datagram && is_anonymous && address.is_none() {
+            let kind = sockopt::socket_type(&own)?.as_raw();
+            return Ok(Object::Sender {
+                kind,
+                address: address.flatten(),
+                end: self.save_socket_end(opened)?,
+            });
+        }
         let (name, Ok(Some(peer_name))) = (socket_name(net::getsockname(&own)?), net::getpeername(&own))
         else {
             return Err(opened.obstacle("which is a Unix socket without a connection"));
@@ -127,13 +140,20 @@ impl<'a> Channels<'a> {
             None => opened.obstacle("whose other end is outside the tree"),
         };
         let found = describe_socket(opened)?;
-        let peer = found.peer_inode.map(|inode| {
+        let mut peer = found.peer_inode.map(|inode| {
             let peer =
                 self.opened.iter().find(|other| other.inode() == (opened.metadata.dev(), inode.into()));
             peer.ok_or_else(leaves_tree)
         });
-        // A connection that has not been accepted has no peer either, and anybody can send to a named datagram socket.
-        if name.is_some() && (is_datagram || peer.is_none() && !events(&own).contains(PollFlags::RDHUP)) {
+        if service == Some(Service::Names) && !is_datagram && !matches!(peer, Some(Ok(_))) {
+            if rustix::io::ioctl_fionread(&own)? > 0 || services::awaits_reply(opened, self.members) {
+                return Err(opened.obstacle("on which it is looking up a name"));
+            }
+            peer = None;
+        } else if name.is_some()
+            && (is_datagram || peer.is_none() && !events(&own).contains(PollFlags::RDHUP))
+        {
+            // A connection that has not been accepted has no peer either, and anybody can send to a named datagram socket.
             return Err(leaves_tree());
         }
         let mut pair = SocketPair { kind: sockopt::socket_type(&own)?.as_raw(), ..SocketPair::default() };

@@ -19,7 +19,7 @@ use super::files::FileTable;
 use super::outsiders::Outsiders;
 use super::terminals::Terminals;
 use super::tree::inner_id;
-use super::{Order, SaveError, locks, notifiers};
+use super::{Order, SaveError, code, locks, notifiers};
 use crate::description::{Description, Descriptor, FileSignal, Lock, Object, OpenFile, Writes};
 use crate::listing::{self, Listing};
 use crate::ownership::is_own;
@@ -38,6 +38,8 @@ pub(super) struct Opened {
     pub(super) locks: BTreeSet<Lock>,
     /// See [`JobScope::omits_input`](super::JobScope::omits_input).
     pub(super) omits_input: bool,
+    /// Whether a stream of `homing restore` replaces it if it leads out of the tree.
+    pub(super) is_standard_stream: bool,
 }
 
 impl Opened {
@@ -126,6 +128,7 @@ impl<'a> DescriptorTables<'a> {
                         flags,
                         locks: BTreeSet::new(),
                         omits_input: order.job.as_ref().is_some_and(|job| job.omits_input),
+                        is_standard_stream: order.job.is_none() && pid == order.program && fd < 3,
                     });
                 }
                 all.opened[open_file].locks.extend(held);
@@ -276,8 +279,7 @@ impl<'a> DescriptorTables<'a> {
                 && !is_read_only
                 && self.order.job.is_none()
         };
-        let is_shell = fs::read_link(format!("/proc/{program}/exe"))
-            .is_ok_and(|path| SHELLS.iter().any(|name| path.ends_with(name)));
+        let is_shell = code::is_shell(program);
         for &Descriptor { number, open_file, closes_on_exec } in
             self.tables.get(&program).into_iter().flatten().filter(can_be_replaced)
         {
@@ -373,7 +375,11 @@ impl<'a> DescriptorTables<'a> {
             return Err(opened.obstacle(format_args!("a directory that it is reading, {why}")));
         }
         let listing = is_listed.then(|| Listing::of(&opened.link(), &opened.metadata, offset).ok()).flatten();
-        Ok(Object::File { file: files.add(&opened.link(), access, writes)?, offset, listing })
+        let file = files.add(&opened.link(), access, writes)?;
+        if opened.fd > 2 && writes == Writes::Never && code::is_script_of(opened.pid, &opened.link_text) {
+            files.mark_script(file);
+        }
+        Ok(Object::File { file, offset, listing })
     }
 }
 
@@ -393,5 +399,4 @@ fn locked_process(link_text: &Path) -> Option<u32> {
 /// `/dev/null`, `zero`, `full`, `random` and `urandom`, which have no state.
 const PLAIN_DEVICES: [(u32, u32); 5] = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9)];
 
-const SHELLS: [&str; 5] = ["bash", "dash", "zsh", "ksh93", "busybox"];
 const SHELL_FD_MIN: u32 = 10;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File, Metadata};
 use std::io;
+use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{DirEntryExt, MetadataExt, OpenOptionsExt};
@@ -12,16 +13,19 @@ use itertools::Itertools;
 use machine::pid::LocalPid;
 use machine::procfs::{self, FdInfo, MapLine, MountLine};
 use machine::user_files::PathFd;
+use migration::process::memory::open_memory;
 use migration::travel::layout::is_jvm_perf_data;
+use migration::travel::name_caches::NssCache;
 use migration::travel::shared;
 use rustix::fs::{Access, AtFlags, CWD, accessat, fstatfs, major, minor};
 
-use super::SaveError;
 use super::outsiders::{MappedInode, Outsiders};
+use super::{Copies, SaveError, code};
+use crate::code_store;
 use crate::content::{Store, Stores};
 use crate::description::{
-    Area, AreaOwner, Description, FileKind, Fingerprint, Ownership, SavedFile, SavedPath, UnlinkedAttributes,
-    Writes,
+    Area, AreaOwner, CopyPlace, Description, FileKind, Fingerprint, Ownership, SavedFile, SavedPath,
+    UnlinkedAttributes, Writes,
 };
 use crate::ownership::is_own;
 use crate::unlinked::directories_for;
@@ -52,6 +56,18 @@ struct Entry {
     /// Set if the tree maps the file in any way.
     mapped: Option<MappedInode>,
     is_code: bool,
+    is_script: bool,
+    /// A process that maps the file from its start, and the addresses.
+    mapped_start: Option<(LocalPid, Range<u64>)>,
+}
+
+/// The files that a helper needs after the inspection, open for reading.
+#[derive(Debug, Default)]
+pub(super) struct OpenedFiles {
+    /// Those that the tree writes.
+    pub(super) outputs: Vec<File>,
+    /// Those for the store, with their indices.
+    pub(super) code: Vec<(usize, File)>,
 }
 
 /// A file that the tree maps.
@@ -99,15 +115,17 @@ impl<'a> FileTable<'a> {
         let inode = (metadata.dev(), metadata.ino());
         let known = self.index_by_inode.get(&inode).copied();
         let link_text = fs::read_link(link)?;
+        let is_cache = is_name_cache(&link_text, writes);
         let path = match known {
             Some(index) => self.entries[index].path.clone(),
+            None if is_cache => None,
             None => find_path(self.root, &link_text, &metadata)?,
         };
         // The content of a deleted file is read instead.
         let named = path.as_deref().map(|path| self.root.open_in_root(path)).transpose()?;
         let (checked, access) =
             named.as_ref().map_or((link.to_owned(), Access::READ_OK), |named| (named.proc_fd_path(), access));
-        if let Err(errno) = accessat(CWD, checked, access, AtFlags::EACCESS) {
+        if !is_cache && let Err(errno) = accessat(CWD, checked, access, AtFlags::EACCESS) {
             let why = io::Error::from(errno);
             return Err(SaveError::obstacle(format!(
                 "{}, which its user cannot open: {why}",
@@ -127,6 +145,8 @@ impl<'a> FileTable<'a> {
                 is_mapped_writable: false,
                 mapped: None,
                 is_code: false,
+                is_script: false,
+                mapped_start: None,
             });
             self.entries.len() - 1
         });
@@ -136,6 +156,7 @@ impl<'a> FileTable<'a> {
 
     pub(super) fn add_mapped(
         &mut self,
+        pid: LocalPid,
         link: &Path,
         map: &MapLine,
         writes: Writes,
@@ -154,7 +175,15 @@ impl<'a> FileTable<'a> {
         entry.shared = entry.shared.or(map.shared.then_some((map.device, map.inode)));
         entry.mapped = Some((map.device, map.inode));
         entry.is_code |= map.is_executable();
+        if map.offset == 0 && map.shared {
+            entry.mapped_start = Some((pid, map.start..map.end));
+        }
         Ok(index)
+    }
+
+    /// Records that an interpreter reads its commands from the file with this index.
+    pub(super) fn mark_script(&mut self, index: usize) {
+        self.entries[index].is_script = true;
     }
 
     /// Iterates over the mapped files that have a path.
@@ -197,66 +226,154 @@ impl<'a> FileTable<'a> {
         added.map_err(|error| error.about("it runs"))
     }
 
-    /// Adds the files to a description, and the content of deleted ones to its areas. Returns the outputs.
+    /// Adds the files to a description, and the content of deleted and copied ones to its areas.
     pub(super) fn save(
         self,
         description: &mut Description,
         stores: &mut Stores,
         outsiders: &Outsiders,
-    ) -> Result<Vec<File>, SaveError> {
-        let mut outputs = Vec::new();
+        copies: Copies,
+    ) -> Result<OpenedFiles, SaveError> {
+        let mut opened = OpenedFiles::default();
         description.owners = self.owners;
         for (index, entry) in self.entries.into_iter().enumerate() {
-            let Entry { handle, metadata, link_text, path, writes, .. } = &entry;
-            entry.check_shared(outsiders)?;
-            // Its owner may hold a lease, which must not make this wait.
-            let open =
-                || File::options().read(true).custom_flags(libc::O_NONBLOCK).open(procfs::fd_path(handle));
-            let (shown, mut attributes) =
-                (path.clone().unwrap_or_else(|| without_deleted_suffix(link_text)), None);
-            let kind = if path.is_none() {
-                let file = open()?;
-                // A program that runs on must find its access time unchanged. Only the file's owner may ask for that.
-                let flags = rustix::fs::OFlags::NONBLOCK | rustix::fs::OFlags::NOATIME;
-                let _ = rustix::fs::fcntl_setfl(&file, flags);
-                entry.check_unlinked(&file, outsiders)?;
-                let found = attributes.insert(Box::new(UnlinkedAttributes::of(&file, &shown, metadata)?));
-                if found.may_be_linked && !can_create_near(self.root, &shown) {
-                    let name = link_text.display();
-                    return Err(SaveError::obstacle(format!(
-                        "it uses {name}, where its user can create no file any more"
-                    )));
-                }
-                let data = shared::data_ranges(&file, 0..u64::MAX)?;
-                let ranges = data.iter().map(|part| (part.start, part.end - part.start)).collect();
-                description.areas.push(Area { owner: AreaOwner::File(index), ranges });
-                let is_memory = fstatfs(&file)?.f_type == libc::TMPFS_MAGIC || entry.is_jvm_perf_data();
-                stores.insert(AreaOwner::File(index), Store::File(file));
-                FileKind::Unlinked { size: metadata.len(), mode: metadata.mode() & 0o777, is_memory }
-            } else if metadata.is_dir() {
-                FileKind::Directory
-            } else if !metadata.is_file() || KERNEL_FILE_SYSTEMS.contains(&fstatfs(handle)?.f_type) {
-                FileKind::Special
-            } else {
-                let file = open().ok();
-                if let Some(file) =
-                    file.as_ref().filter(|file| *writes != Writes::Never && is_on_network(file))
-                {
-                    // The server sets the modification time when it gets the data.
-                    file.sync_all().map_err(SaveError::Write)?;
-                }
-                let fingerprint = Fingerprint::take(&handle.metadata()?, file.as_ref(), *writes)?;
-                outputs.extend(file.filter(|_| *writes != Writes::Never));
-                FileKind::Regular { fingerprint, writes: *writes }
+            let path = entry.path.clone().unwrap_or_else(|| without_deleted_suffix(&entry.link_text));
+            let mut saved = SavedFile {
+                path: path.into(),
+                kind: FileKind::Special,
+                attributes: None,
+                copy: None,
+                copy_id: None,
+                has_other_writer: false,
             };
-            description.inodes.push(metadata.ino());
-            description.files.push(SavedFile { path: shown.into(), kind, attributes });
+            let content = if is_name_cache(&entry.link_text, entry.writes) {
+                Some(entry.save_name_cache(&mut saved)?)
+            } else {
+                entry.check_shared(outsiders)?;
+                if entry.path.is_none() {
+                    Some(entry.save_unlinked(&mut saved, self.root, outsiders)?)
+                } else if entry.metadata.is_dir() {
+                    saved.kind = FileKind::Directory;
+                    None
+                } else if !entry.metadata.is_file()
+                    || KERNEL_FILE_SYSTEMS.contains(&fstatfs(&entry.handle)?.f_type)
+                {
+                    None
+                } else {
+                    entry.save_regular(&mut saved, (index, &mut opened), outsiders, copies)?
+                }
+            };
+            if let Some((store, ranges)) = content {
+                description.areas.push(Area { owner: AreaOwner::File(index), ranges });
+                stores.insert(AreaOwner::File(index), store);
+            }
+            description.inodes.push(entry.metadata.ino());
+            description.files.push(saved);
         }
-        Ok(outputs)
+        Ok(opened)
     }
 }
 
+/// Where the content of a file is read, and the offset and length of each range that has data.
+type Content = (Store, Vec<(u64, u64)>);
+
+fn content_of(file: File) -> Result<Content, SaveError> {
+    let data = shared::data_ranges(&file, 0..u64::MAX)?;
+    Ok((Store::File(file), data.iter().map(|part| (part.start, part.end - part.start)).collect()))
+}
+
+/// Its daemon changes such a file all the time, so the tree gets a copy that is marked as unusable.
+fn is_name_cache(link_text: &Path, writes: Writes) -> bool {
+    writes == Writes::Never && link_text.to_str().and_then(NssCache::from_path).is_some()
+}
+
 impl Entry {
+    fn open(&self) -> io::Result<File> {
+        // Its owner may hold a lease, which must not make this wait.
+        File::options().read(true).custom_flags(libc::O_NONBLOCK).open(procfs::fd_path(&self.handle))
+    }
+
+    /// A lookup may be in progress, so the content counts. Only root may open nscd's file.
+    fn save_name_cache(&self, saved: &mut SavedFile) -> Result<Content, SaveError> {
+        let size = self.metadata.len();
+        saved.kind = FileKind::Unlinked { size, mode: 0o400, is_memory: true };
+        let Some((pid, range)) = &self.mapped_start else { return Ok((Store::Ignored, Vec::new())) };
+        Ok((Store::Mapping(open_memory(*pid)?, range.start), vec![(0, size.min(range.end - range.start))]))
+    }
+
+    fn save_unlinked(
+        &self,
+        saved: &mut SavedFile,
+        root: &PathFd,
+        outsiders: &Outsiders,
+    ) -> Result<Content, SaveError> {
+        let (file, path) = (self.open()?, saved.path.as_path());
+        // A program that runs on must find its access time unchanged. Only the file's owner may ask for that.
+        let _ = rustix::fs::fcntl_setfl(&file, rustix::fs::OFlags::NONBLOCK | rustix::fs::OFlags::NOATIME);
+        self.check_unlinked(&file, outsiders)?;
+        let attributes = UnlinkedAttributes::of(&file, path, &self.metadata)?;
+        if attributes.may_be_linked && !can_create_near(root, path) {
+            let name = self.link_text.display();
+            return Err(SaveError::obstacle(format!(
+                "it uses {name}, where its user can create no file any more"
+            )));
+        }
+        let is_memory = fstatfs(&file)?.f_type == libc::TMPFS_MAGIC || self.is_jvm_perf_data();
+        saved.kind =
+            FileKind::Unlinked { size: self.metadata.len(), mode: self.metadata.mode() & 0o777, is_memory };
+        saved.attributes = Some(Box::new(attributes));
+        content_of(file)
+    }
+
+    fn save_regular(
+        &self,
+        saved: &mut SavedFile,
+        (index, opened): (usize, &mut OpenedFiles),
+        outsiders: &Outsiders,
+        copies: Copies,
+    ) -> Result<Option<Content>, SaveError> {
+        let (file, writes) = (self.open().ok(), self.writes);
+        if let Some(file) = file.as_ref().filter(|file| writes != Writes::Never && is_on_network(file)) {
+            // The server sets the modification time when it gets the data.
+            file.sync_all().map_err(SaveError::Write)?;
+        }
+        let fingerprint = Fingerprint::take(&self.handle.metadata()?, file.as_ref(), writes)?;
+        saved.kind = FileKind::Regular { fingerprint, writes };
+        let may_be_rolled_back = copies.has_outputs && writes != Writes::Never;
+        match may_be_rolled_back.then(|| outsiders.writer_of(&self.link_text, &self.metadata)).flatten() {
+            Some(other) if writes != Writes::Appended => {
+                return Err(SaveError::obstacle(format!("it writes {}, and so does {other}", saved.path)));
+            }
+            other => saved.has_other_writer = other.is_some(),
+        }
+        let Some(file) = file else { return Ok(None) };
+        let place = match writes {
+            Writes::Never => copies.code.filter(|_| {
+                self.is_code || self.is_script || code::is_packaged(saved.path.as_path(), &self.metadata)
+            }),
+            Writes::Appended => None,
+            Writes::AtEnd if fingerprint.size > SEQUENTIAL_COPY_BYTES_MAX => None,
+            Writes::AtEnd | Writes::Anywhere | Writes::Mapped => {
+                copies.has_outputs.then_some(CopyPlace::Content)
+            }
+        };
+        if writes != Writes::Never {
+            opened.outputs.push(file.try_clone()?);
+        }
+        match place {
+            None => {}
+            Some(CopyPlace::CodeStore) => {
+                saved.copy_id = (!fingerprint.is_whole).then(|| code_store::version_id(&self.metadata));
+                opened.code.push((index, file));
+            }
+            Some(CopyPlace::Content) => {
+                saved.copy = place;
+                return content_of(file).map(Some);
+            }
+        }
+        Ok(None)
+    }
+
     fn is_jvm_perf_data(&self) -> bool {
         is_jvm_perf_data(&self.link_text.to_string_lossy())
     }
@@ -372,3 +489,6 @@ const NFS_DELETED_PREFIX: &[u8] = b".nfs";
 
 const KERNEL_FILE_SYSTEMS: [i64; 4] =
     [libc::PROC_SUPER_MAGIC, libc::SYSFS_MAGIC, libc::CGROUP_SUPER_MAGIC, libc::CGROUP2_SUPER_MAGIC];
+
+/// The size up to which an output is copied although the tree has only extended it so far. It may yet seek, or replace it.
+const SEQUENTIAL_COPY_BYTES_MAX: u64 = 16 << 20;

@@ -29,11 +29,11 @@ use super::release::Content;
 use super::tcp::KilledConnections;
 use super::temporary::{Candidates, later, update};
 use super::tree::{self, FrozenTree};
-use super::{Order, Proceed, Report, SaveError, Saves, Summary, channels, disks};
+use super::{Order, Proceed, Report, SaveError, Saves, Summary, channels, code, disks};
 use crate::TEMPORARY_DIRECTORIES;
 use crate::caller::Mounts;
 use crate::content::{self, BLOCK_BYTES, ContentIndex, Stores};
-use crate::description::{Area, Description, Object};
+use crate::description::{Area, CopyPlace, Description, Object, SavedFile};
 use crate::file::{self, CONTENT_OFFSET, CheckpointFile};
 use crate::link::Link;
 use crate::restore::{create_temporary_files, keep_from_cleaners, may_be_cleaned};
@@ -283,13 +283,13 @@ enum Selection {
 fn commit(
     link: &Link,
     file: &File,
-    Inspection { description, outputs, .. }: &Inspection,
+    Inspection { description, outputs, code_directory, .. }: &Inspection,
     bytes: u64,
     order: &Order,
     tree: &FrozenTree,
 ) -> Result<(), SaveError> {
     outputs.iter().chain([file]).try_for_each(File::sync_all).map_err(SaveError::Write)?;
-    if order.keeps().is_none() {
+    if order.stops && order.keeps().is_none() {
         check_undisturbed(tree, description)?;
     }
     let is_replaced =
@@ -300,8 +300,11 @@ fn commit(
         replaced_streams: [0, 1, 2].map(is_replaced),
         needs_input: description.needs_input,
         lacks_temporary_files: description.unsaved_temporary_files().next().is_some(),
+        has_code: description.files.iter().any(SavedFile::has_copy_of_code),
     };
-    ask(link, &Report::Saved(summary))
+    ask(link, &Report::Saved(summary))?;
+    code_directory.iter().for_each(|own| code::release_earlier_copies(own, description));
+    Ok(())
 }
 
 /// Checks that killing the tree loses nothing that it has received since it was frozen.
@@ -387,13 +390,16 @@ fn write(
     mounts: &Mounts,
     agent: &dyn Agent,
 ) -> Result<u64, SaveError> {
-    let Inspection { description, stores, history, .. } = inspection;
+    let Inspection { description, stores, history, code, code_directory, .. } = inspection;
     let content_bytes = description.content_bytes();
     check_memory(description.memory_bytes(), order)?;
     ask(link, &Report::Reserve(CONTENT_OFFSET + content_bytes))?;
     let temporary = Candidates::list(&mounts.root);
     description.digests =
         write_content(link, file, &description.areas, stores, |block| temporary.search(block))?;
+    if order.copies.code == Some(CopyPlace::CodeStore) {
+        *code_directory = code::store(link, std::mem::take(code), description)?;
+    }
     let recorded = agent.temporary_use(order.program, description.origin.started_unix_ms);
     temporary.describe(description, &recorded, *history);
     let precedes_reboot = order.job.as_ref().is_some_and(|job| job.precedes_reboot);

@@ -18,7 +18,7 @@ use migration::vdso;
 
 use super::channels::check_fired_epoll_entries;
 use super::descriptors::DescriptorTables;
-use super::files::FileTable;
+use super::files::{FileTable, OpenedFiles};
 use super::notifiers::check_disarmed_timers;
 use super::outsiders::Outsiders;
 use super::release::Content;
@@ -41,6 +41,10 @@ pub(super) struct Inspection {
     pub(super) history: History,
     /// The files that the tree has open for writing.
     pub(super) outputs: Vec<File>,
+    /// The files of code that are yet to be copied into the store, with their indices.
+    pub(super) code: Vec<(usize, File)>,
+    /// The checkpoint's own directory in that store.
+    pub(super) code_directory: Option<File>,
     anonymous_files: Vec<usize>,
 }
 
@@ -117,11 +121,12 @@ pub(super) fn inspect(
     description.doubtful_locks = doubtful.into_iter().map(|file| files.name(file)).collect();
     description.ipc_objects = system_v::find_used(&description, &live);
     let anonymous_files = files.anonymous_memory().collect();
-    let outputs = files.save(&mut description, &mut stores, &outsiders)?;
+    let OpenedFiles { outputs, code } =
+        files.save(&mut description, &mut stores, &outsiders, order.copies)?;
     check_fired_epoll_entries(&description)?;
     check_disarmed_timers(tree, &description)?;
     let history = History::of(&live, description.origin.started_unix_ms);
-    Ok(Inspection { description, stores, history, outputs, anonymous_files })
+    Ok(Inspection { description, stores, history, outputs, code, code_directory: None, anonymous_files })
 }
 
 fn zombie_status(pid: LocalPid) -> Result<i32, SaveError> {
@@ -160,8 +165,8 @@ fn describe_surroundings(order: &Order, live: &[LocalPid], uid: u32) -> Result<D
     Ok(Description { origin, clocks, cpu, vdso: vdso::Image::local().clone(), ..Description::default() })
 }
 
-/// Finds the state of a frozen process that a restore could not give it again.
-fn check_process(pid: LocalPid, program: LocalPid, mounts: &Mounts) -> Result<(), SaveError> {
+/// Finds the state of a process that a restore could not give it again.
+pub(super) fn check_process(pid: LocalPid, program: LocalPid, mounts: &Mounts) -> Result<(), SaveError> {
     let mut reasons: Vec<String> =
         obstacles::find_for_checkpoint(pid)?.into_iter().map(String::from).collect();
     let mut require = |is_met: bool, reason: &str| reasons.extend((!is_met).then(|| reason.to_owned()));

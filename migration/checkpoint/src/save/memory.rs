@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use machine::pid::LocalPid;
-use machine::procfs;
+use machine::procfs::{self, MapLine};
 use machine::reason::ReasonCode;
 use machine::sys::pagemap;
 use migration::travel::image::{Backing, Layout, Vma};
@@ -22,17 +22,7 @@ pub(super) fn read_layout(
     files: &mut FileTable<'_>,
 ) -> Result<(Layout, Vec<FileMapping>, Vec<u64>), SaveError> {
     let listed = procfs::maps_with_flags(pid)?;
-    let (layout, obstacles) = layout::from_mappings(pid, listed.clone(), &InspectedAt::Home)?;
-    let obstacles = obstacles
-        .into_iter()
-        .filter(|obstacle| ![ReasonCode::SharedFile, KEYED_DATA].contains(&obstacle.code));
-    let mut reasons: Vec<String> = obstacles.map(|obstacle| obstacle.to_string()).collect();
-    if listed.iter().any(|(map, _)| map.sysv_segment_id().is_some()) {
-        reasons = vec!["it has System V shared memory attached".into()];
-    }
-    if !reasons.is_empty() {
-        return Err(SaveError::Obstacles(reasons));
-    }
+    let layout = check_mappings(pid, &listed)?;
     let (mut mappings, mut droppable) = (Vec::new(), Vec::new());
     for (map, flags) in &listed {
         let has = |flag: &str| flags.iter().any(|found| found == flag);
@@ -43,8 +33,9 @@ pub(super) fn read_layout(
         let link = format!("/proc/{pid}/map_files/{:x}-{:x}", map.start, map.end);
         let (may_write, is_shared) = (has("sh") && has("mw"), map.shared);
         let writes = if may_write { Writes::Mapped } else { Writes::Never };
-        let file =
-            files.add_mapped(Path::new(&link), map, writes).map_err(|error| error.about("it has mapped"))?;
+        let file = files
+            .add_mapped(pid, Path::new(&link), map, writes)
+            .map_err(|error| error.about("it has mapped"))?;
         mappings.push(FileMapping {
             start: map.start,
             file,
@@ -55,6 +46,19 @@ pub(super) fn read_layout(
         });
     }
     Ok((layout, mappings, droppable))
+}
+
+/// Returns the layout of these mappings, if a checkpoint can have them all.
+pub(super) fn check_mappings(pid: LocalPid, listed: &[(MapLine, Vec<String>)]) -> Result<Layout, SaveError> {
+    let (layout, obstacles) = layout::from_mappings(pid, listed.to_vec(), &InspectedAt::Home)?;
+    let obstacles = obstacles
+        .into_iter()
+        .filter(|obstacle| ![ReasonCode::SharedFile, KEYED_DATA].contains(&obstacle.code));
+    let mut reasons: Vec<String> = obstacles.map(|obstacle| obstacle.to_string()).collect();
+    if listed.iter().any(|(map, _)| map.sysv_segment_id().is_some()) {
+        reasons = vec!["it has System V shared memory attached".into()];
+    }
+    if reasons.is_empty() { Ok(layout) } else { Err(SaveError::Obstacles(reasons)) }
 }
 
 /// Returns the ranges of the private pages that have been written, and adds the guard pages to the layout.

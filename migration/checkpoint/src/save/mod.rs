@@ -25,11 +25,14 @@ use migration::leave::freeze::FreezeError;
 use migration::process::tracee::TraceError;
 use serde::{Deserialize, Serialize};
 
+use crate::code_store::CodeStore;
 use crate::content::Progress;
+use crate::description::CopyPlace;
 use crate::link::Link;
 
 mod changed_files;
 mod channels;
+mod code;
 mod credentials;
 mod descriptors;
 mod disks;
@@ -47,7 +50,9 @@ mod ptracers;
 mod release;
 mod sandbox;
 mod semaphores;
+mod services;
 mod signals;
+pub mod survey;
 mod tcp;
 mod temporary;
 mod terminals;
@@ -72,6 +77,18 @@ pub struct Order {
     pub started_unix_ms: Option<u64>,
     /// Set if the tree is a job's.
     pub job: Option<JobScope>,
+    /// Which files are saved with their content, although they have a path.
+    #[serde(default)]
+    pub copies: Copies,
+}
+
+/// The files that a checkpoint copies.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Copies {
+    /// Where the executables, libraries and scripts go.
+    pub code: Option<CopyPlace>,
+    /// Whether it has the outputs that a [rollback](crate::restore::Rollback) must rewrite.
+    pub has_outputs: bool,
 }
 
 /// Distinguishes a process from a later one with its PID, and from itself after a change of user.
@@ -137,12 +154,17 @@ pub struct Summary {
     /// Whether a restore needs temporary files that the checkpoint lacks.
     #[serde(default)]
     pub lacks_temporary_files: bool,
+    /// Whether it has copies of code.
+    #[serde(default)]
+    pub has_code: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Report {
     /// The file will grow to this size.
     Reserve(u64),
+    /// The client replies with the room and the two directories of a [`CodeStore`], or without a descriptor.
+    OpenCodeStore,
     Progress(Progress),
     Saved(Summary),
     Done,
@@ -168,6 +190,11 @@ pub trait Destination {
     /// An error ends the checkpoint.
     fn reserve(&mut self, bytes: u64) -> io::Result<()> {
         allocate(self.file(), bytes)
+    }
+
+    /// Opens the store for an order with [`CopyPlace::CodeStore`]. Without one, the checkpoint has no copies.
+    fn open_code_store(&mut self) -> Option<CodeStore> {
+        None
     }
 
     /// Is called several times a second, with the progress if there is any.
@@ -225,6 +252,14 @@ pub fn save(
                 destination.reserve(bytes).map_err(failed)?;
                 link.send(&Proceed, None).map_err(lost)?;
             }
+            Report::OpenCodeStore => match destination.open_code_store() {
+                Some(CodeStore { shared, own, room_bytes }) => {
+                    link.send(&room_bytes, Some(shared.as_fd()))
+                        .and_then(|()| link.send_fd(own))
+                        .map_err(lost)?;
+                }
+                None => link.send(&0_u64, None).map_err(lost)?,
+            },
             Report::Saved(summary) => {
                 destination.commit().map_err(failed)?;
                 saved = Some(summary);

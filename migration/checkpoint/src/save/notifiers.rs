@@ -90,11 +90,8 @@ pub(super) fn save_inotify(
     if rustix::io::ioctl_fionread(duplicate(opened)?)? != 0 && !may_omit {
         return Err(opened.obstacle("which has unread events"));
     }
-    // A line is `inotify wd:HEX ino:HEX sdev:HEX mask:HEX ...`.
     let parse = |line: &str| {
-        let field = |key: &str| {
-            u64::from_str_radix(line.split_whitespace().find_map(|word| word.strip_prefix(key))?, 16).ok()
-        };
+        let field = |key: &str| watch_field(line, key);
         let (inode, device) = (field("ino:")?, u32::try_from(field("sdev:")?).ok()?);
         let device = [device >> 20, device & 0xf_ffff];
         let is_target = |file: &&Opened| {
@@ -111,9 +108,7 @@ pub(super) fn save_inotify(
     };
     let mut watches = Vec::new();
     for line in opened.info.lines("inotify wd") {
-        let (id, target, mask) = parse(line).ok_or_else(|| {
-            opened.obstacle("which watches more than changes of files that the tree has open")
-        })?;
+        let (id, target, mask) = parse(line).ok_or_else(|| opened.obstacle(FOREIGN_WATCH))?;
         if let Some(other) = outsiders.writer_of(&target.link_text, &target.metadata) {
             let path = target.link_text.display();
             return Err(opened.obstacle(format_args!("which watches {path}, to which {other} writes")));
@@ -123,6 +118,13 @@ pub(super) fn save_inotify(
     watches.sort_by_key(|watch| watch.id);
     Ok(Object::Inotify(watches))
 }
+
+/// Returns a number from a line like `inotify wd:HEX ino:HEX sdev:HEX mask:HEX ...`.
+pub(super) fn watch_field(line: &str, key: &str) -> Option<u64> {
+    u64::from_str_radix(line.split_whitespace().find_map(|word| word.strip_prefix(key))?, 16).ok()
+}
+
+pub(super) const FOREIGN_WATCH: &str = "which watches more than changes of files that the tree has open";
 
 /// The events that leave no trace in a file.
 const READ_EVENTS: u32 = libc::IN_ACCESS | libc::IN_OPEN | libc::IN_CLOSE_NOWRITE;

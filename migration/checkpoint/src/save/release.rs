@@ -260,7 +260,7 @@ fn write_within(store: &Store, ranges: &[Range<u64>], start: u64, bytes: &[u8]) 
         let written = store.write(from, &bytes[to_usize(from - start)..to_usize(to - start)]);
         match store {
             Store::Process(pid, _) => unless_killed(*pid, written).map(drop)?,
-            Store::File(_) => written?,
+            Store::File(_) | Store::Mapping(..) | Store::Ignored => written?,
         }
     }
     Ok(())

@@ -71,7 +71,7 @@ impl<'a> TcpSockets<'a> {
             return saved.map_err(|why| opened.obstacle(format_args!("which listens on {address}: {why}")));
         }
         let Some(peer) = peer_address(&own) else {
-            return Err(opened.obstacle("which is a TCP socket that is not connected yet, or not any more"));
+            return Err(opened.obstacle(UNCONNECTED));
         };
         if !self.results.contains_key(&opened.inode()) {
             let other = self.find([peer, address]).filter(|other| other.inode() != opened.inode());
@@ -273,6 +273,8 @@ fn require(is_met: bool, otherwise: &'static str) -> io::Result<()> {
 
 /// `TCP_CORK` holds bytes back for 200 ms.
 const DELIVERY_TIMEOUT: Duration = Duration::from_millis(600);
+
+pub(super) const UNCONNECTED: &str = "which is a TCP socket that is not connected yet, or not any more";
 
 const UNPRIVILEGED_PORT_MIN: u16 = 1024;
 

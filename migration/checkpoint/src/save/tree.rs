@@ -62,7 +62,7 @@ fn list(order: &Order) -> Result<Vec<Member>, SaveError> {
         roots.extend(super::orphans::of_run(order.program));
     }
     for child in order.job.iter().flat_map(|job| procfs::children(job.parent)) {
-        if inner_id(child, "NSpid") == Some(1) && procfs::command(child).is_ok_and(|name| name == INIT_NAME) {
+        if is_restored_init(child) {
             roots.extend(procfs::children(child).into_iter().filter(|orphan| !procfs::has_exited(*orphan)));
         } else if child != order.program && !is_helper(child) && !procfs::has_exited(child) {
             roots.push(child);
@@ -80,14 +80,18 @@ fn list(order: &Order) -> Result<Vec<Member>, SaveError> {
     Ok(members)
 }
 
-/// Returns whether a child of a job's parent is this helper, or is left of an earlier one.
-fn is_helper(pid: LocalPid) -> bool {
+pub(super) fn is_restored_init(pid: LocalPid) -> bool {
+    inner_id(pid, "NSpid") == Some(1) && procfs::command(pid).is_ok_and(|name| name == INIT_NAME)
+}
+
+/// Returns whether a process is a privileged part of homing. A child of a job's parent is then this helper, or an earlier one.
+pub(super) fn is_helper(pid: LocalPid) -> bool {
     procfs::process(pid).is_some_and(|process| process.uids[0] == 0) && procfs::runs_own_executable(pid)
 }
 
 /// Returns why the user may not read all of a process, or would gain or lose privileges by restoring it. To only stop it,
 /// the permission to send SIGSTOP is enough.
-fn foreign_reason(process: &Process, user: &Credentials, saves: Saves) -> Option<&'static str> {
+pub(super) fn foreign_reason(process: &Process, user: &Credentials, saves: Saves) -> Option<&'static str> {
     let [real, _, saved] = process.uids;
     if saves == Saves::Nothing && [0, real, saved].contains(&user.uid) {
         return None;
@@ -106,6 +110,11 @@ fn foreign_reason(process: &Process, user: &Credentials, saves: Saves) -> Option
     } else {
         process.extra_privileges().or_else(|| process.hidden_privileges(|| false))
     }
+}
+
+pub(super) fn traced_by(tracer: u32) -> SaveError {
+    let name = procfs::command(tracer).unwrap_or_default();
+    SaveError::obstacle(format!("it is traced by process {tracer} ({name})"))
 }
 
 impl FrozenTree {
@@ -166,8 +175,7 @@ impl FrozenTree {
             return Err(SaveError::obstacle("its main thread has ended while other threads still run"));
         }
         if process.tracer != 0 {
-            let name = procfs::command(process.tracer).unwrap_or_default();
-            return Err(SaveError::obstacle(format!("it is traced by process {} ({name})", process.tracer)));
+            return Err(traced_by(process.tracer));
         }
         let frozen = match (migration::leave::obstacles::find_before_freeze(pid), saves) {
             (Some(_), Saves::Nothing) if may_have_partial_transfer(pid) => {

@@ -77,6 +77,7 @@ fn is_report(request: &Request) -> bool {
         request,
         Request::View { .. }
             | Request::Why { .. }
+            | Request::Outlook(_)
             | Request::Events { .. }
             | Request::Connections
             | Request::OffloadedEnds

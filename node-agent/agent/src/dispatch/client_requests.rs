@@ -83,6 +83,10 @@ impl Agent {
                 let supervisor = Arc::clone(&self.programs.supervisor);
                 return reply_later(reply, async move { Ok(why::explain(&supervisor, query).await) });
             }
+            Request::Outlook(query) => {
+                let outlooks = self.with_jobs(|jobs, context| jobs.outlooks(context, caller, query));
+                return reply_later(reply, outlooks.map(Response::Outlook).map(Ok));
+            }
             Request::View { all } => self.view_response(caller, all),
             Request::ViewPage(query) => self.view_page_response(caller, &query),
             Request::Register { alone, fail_fast, stderr } => {

@@ -105,7 +105,7 @@ impl Agent {
                     self.log.record_notices([(EventLevel::Info, text)]);
                     self.jobs.begin_shutdown();
                     self.with_balancer(Balancer::close_for_shutdown);
-                    evacuation = Some(Evacuation::start());
+                    evacuation = Some(Evacuation::start(self.jobs.shutdown_timeout()));
                 }
                 Event::ClonedDiskConfirmed(addr) => {
                     return Err(AgentError::ClonedDisk { name: self.node.me.name.clone(), addr });

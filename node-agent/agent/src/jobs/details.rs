@@ -281,6 +281,7 @@ fn request_details(job: &Job, index: u32, home: Option<&str>) -> RequestDetails 
         not_nodes: first_nodes(&spec.not_nodes),
         retries: spec.retries,
         is_preemptible: spec.options.is_preemptible,
+        checkpoint_interval_ms: spec.options.checkpoint_interval_ms,
         restarts: spec.restart == Restart::Always,
         early_signal: spec.options.early_signal,
         end_hook: spec.options.end_hook.as_ref().map(|command| text(command.as_bytes())),

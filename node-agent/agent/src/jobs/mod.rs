@@ -59,6 +59,7 @@ mod lookup;
 mod memory_limit;
 mod meters;
 mod oom_order;
+mod outlook;
 mod output;
 mod owner_name;
 mod requests;
@@ -76,6 +77,7 @@ mod waiting;
 
 pub(super) use output::OutputPosition;
 pub(super) use signals::SignalOrder;
+pub(super) use suspension::ShutdownWork;
 
 #[derive(Debug)]
 pub(super) struct Jobs {
@@ -146,6 +148,7 @@ struct LocalTask {
     time_limit_ms: Option<u64>,
     /// Why the task was to be suspended when it was last reconciled.
     suspend_cause: Option<SuspendCause>,
+    is_terminated_for_shutdown: bool,
     /// Where the latest claim reserves the task's memory.
     memory_place: Option<MemoryPlace>,
     program: Option<StartedProcess>,
@@ -213,6 +216,10 @@ impl Jobs {
             disk_quota: Arc::new(Mutex::new(DiskQuota::new(options.dirs.jobs_dir()))),
             stale_records: StaleRecords::default(),
         }
+    }
+
+    pub(super) fn shutdown_timeout(&self) -> std::time::Duration {
+        self.options.shutdown_timeout
     }
 
     pub(super) fn agent_socket(&self) -> &std::path::Path {

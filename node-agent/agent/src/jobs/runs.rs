@@ -25,14 +25,14 @@ impl Jobs {
     ) -> Option<LogEntry> {
         let job = self.cluster_state().queue.job(task.job).cloned()?;
         let (is_new, label) = (programs.attempt_of(started.pid).is_none(), job.task_label(task.index));
-        // An array has one such event, so that its tasks do not fill the log.
+        // An array has one event for its start, so that its tasks do not fill the log.
         let is_first = job.spec.array.as_ref().is_none_or(|array| array.first() == task.index);
         // A restarted agent finds the running tasks again, whose start is in the log already.
         let is_from_earlier_agent =
             || procfs::process_age(started.start_ticks).is_some_and(|age| age > agent_started_at.elapsed());
         let was_frozen = self.kept.on_running(task);
         let warning = started.restore_warning.as_ref().filter(|_| is_new);
-        let is_reported = warning.is_some() || !is_over && is_first;
+        let is_reported = warning.is_some() || !is_over && (is_first || started.is_resumed || was_frozen);
         let entry = (is_reported && (was_frozen || is_new && !is_from_earlier_agent())).then(|| {
             let (home, pid) = (&self.me.name, started.pid);
             let subject = EventSubject::process(home, pid).with_kind(EventKind::JobStarted { job: job.id });

@@ -7,8 +7,8 @@ use std::time::Duration;
 use cluster::queue::{AttemptEnd, Command, Job, JobChange, KeptTask, SuspendCause, Task, TaskId, TaskState};
 use cluster::{ClusterHandle, State as ClusterState, StorageFormat};
 use jobs::propose;
-use jobs::reconcile::SuspensionReport;
-use jobs::record::{RecordState, TaskRecord};
+use jobs::reconcile::{SuspensionReport, terminate_for_shutdown};
+use jobs::record::{PendingRollback, RecordState, TaskRecord};
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure};
 use machine::reason::ReasonCode;
@@ -63,10 +63,17 @@ impl Jobs {
                 };
                 (format!("is {what}; {}", describe_unsaved(&kept)), reason)
             }
+            SuspensionReport::Refused(reason) if self.is_shutting_down() => {
+                ("could not be suspended, and is terminated".into(), reason)
+            }
             SuspensionReport::Refused(reason) => ("could not be suspended, and keeps running".into(), reason),
             SuspensionReport::Held(reason) => ("could not be resumed, and is held".into(), reason),
-            SuspensionReport::Lost(reason) => {
-                ("could not be resumed, and has lost its progress".into(), reason)
+            SuspensionReport::RolledBack(PendingRollback { reason, saved_unix_ms, .. }) => {
+                let age_s = unix_ms().saturating_sub(saved_unix_ms) / 1000;
+                (format!("was lost, and goes back to its checkpoint of {age_s} s ago"), reason)
+            }
+            SuspensionReport::NotSaved(reason) => {
+                ("could not get its periodic checkpoint, and keeps running".into(), reason)
             }
         };
         let reason = ReasonCode::Suspended.because(reason);
@@ -90,28 +97,50 @@ impl Jobs {
         self.shutdown_unix_ms.is_some()
     }
 
-    /// Returns the number of tasks that are still being saved, or still have frozen processes. It reads their records, which
-    /// need no Raft quorum. The frozen ones are saved again once no other can change their files.
-    pub(crate) fn continue_shutdown(&mut self) -> usize {
-        let state = self.cluster_state();
-        let wanted = self.local_tasks.iter().filter(|(id, local)| {
-            local.suspend_cause.is_some()
-                && state.queue.obstacle_to_suspension(**id).is_none()
+    /// Terminates the tasks that cannot be saved, and returns what is left to do. It reads their records, which need no Raft
+    /// quorum. The frozen ones are saved again once no other can change their files.
+    pub(crate) fn continue_shutdown(&mut self) -> ShutdownWork {
+        let (state, mut work) = (self.cluster_state(), ShutdownWork::default());
+        for (id, local) in &mut self.local_tasks {
+            let Some((attempt, _)) = local.last_reconciled else { continue };
+            let record = TaskRecord::for_attempt(&self.records_dir, *id, attempt);
+            let may_be_saved = local.suspend_cause.is_some()
+                && state.queue.obstacle_to_suspension(*id).is_none()
                 && state.queue.job(id.job).is_some_and(|job| job.spec.obstacle_to_saving().is_none())
-        });
-        let records = wanted.filter_map(|(id, local)| {
-            Some(TaskRecord::for_attempt(&self.records_dir, *id, local.last_reconciled?.0))
-        });
-        let is_suspending = |record: &TaskRecord| {
-            matches!(record.inspect(), Ok(RecordState::ParentAlive(started)) if started.as_ref().is_none_or(|one| one.can_be_suspended))
-                && record.suspend_refusal().is_none()
-        };
-        let running = records.filter(is_suspending).count();
-        if running == 0 {
+                && record.suspend_refusal().is_none();
+            match record.inspect() {
+                Ok(RecordState::ParentAlive(Some(started))) if !may_be_saved || !started.can_be_suspended => {
+                    if !std::mem::replace(&mut local.is_terminated_for_shutdown, true) {
+                        terminate_for_shutdown(&started);
+                    }
+                    work.ending += 1;
+                }
+                Ok(RecordState::ParentAlive(_)) if may_be_saved => {
+                    work.saving += 1;
+                    work.written_bytes += record.written_checkpoint_bytes();
+                }
+                Ok(RecordState::Ended(_)) => work.unreported += 1,
+                _ => {}
+            }
+        }
+        if work.saving + work.ending == 0 {
             self.kept.allow_renewals();
         }
-        running + self.kept.count()
+        ShutdownWork { saving: work.saving + self.kept.count(), ..work }
     }
+}
+
+/// The tasks for which a shutdown waits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ShutdownWork {
+    /// Those that are being saved, or still have frozen processes.
+    pub(crate) saving: usize,
+    /// The size of their checkpoints so far.
+    pub(crate) written_bytes: u64,
+    /// Those that cannot be saved, and have their grace period.
+    pub(crate) ending: usize,
+    /// Those whose end the cluster has yet to learn.
+    pub(crate) unreported: usize,
 }
 
 /// Asks for the suspension of a job, unless `by` is `None`, and waits a few seconds for the answers of its homes.
@@ -212,6 +241,7 @@ fn describe_cause(cause: SuspendCause) -> Option<String> {
         SuspendCause::Drain => "suspended for a drain of its home".into(),
         SuspendCause::Shutdown => "suspended for a shutdown of its home".into(),
         SuspendCause::Preemption(job) => format!("suspended for job {job}"),
+        SuspendCause::Loss => "lost, and to continue from its periodic checkpoint".into(),
     })
 }
 

@@ -17,12 +17,21 @@ use tokio::time::timeout;
 /// # Errors
 /// If `NOTIFY_SOCKET` is set but the notification cannot be sent.
 pub(crate) fn notify_ready() -> io::Result<()> {
+    notify("READY=1")
+}
+
+/// Asks the service manager not to kill the agent within this time.
+pub(crate) fn extend_timeout(time: Duration) -> io::Result<()> {
+    notify(&format!("EXTEND_TIMEOUT_USEC={}", time.as_micros()))
+}
+
+fn notify(message: &str) -> io::Result<()> {
     let Some(socket) = env::var_os("NOTIFY_SOCKET") else { return Ok(()) };
     let address = match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(&socket)?,
     };
-    UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address).map(drop)
+    UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address).map(drop)
 }
 
 /// Runs the main process of `homing-guests.service`, which owns the cgroup for guest processes. It never ends, because

@@ -66,6 +66,8 @@ pub(super) struct ProcessRegistry {
     pub(super) holds: Holds,
     /// Counts the helpers of checkpoints and restored programs.
     pub(super) checkpoint_helpers: Quotas,
+    /// Counts the threads that inspect a job for its outlook. Its owner can block them.
+    pub(super) surveys: Quotas,
     pub(super) restores: Restores,
     pub(super) temporary_files: Arc<TemporaryFiles>,
     pub(super) observed_runs: ObservedRuns,
@@ -95,6 +97,7 @@ impl ProcessRegistry {
             runs: Runs::load(run_dir.join(RUNS_DIR_NAME))?,
             holds: Holds::default(),
             checkpoint_helpers: Quotas::new(CHECKPOINT_HELPERS_MAX, CHECKPOINT_HELPERS_PER_USER_MAX),
+            surveys: Quotas::new(SURVEYS_MAX, SURVEYS_PER_USER_MAX),
             restores: Restores::load(run_dir.join("restores.json"))?,
             temporary_files: Arc::new(TemporaryFiles::watch(run_dir)),
             observed_runs: ObservedRuns::default(),
@@ -273,3 +276,6 @@ impl ProcessRegistry {
 
 const CHECKPOINT_HELPERS_MAX: u64 = 4096;
 const CHECKPOINT_HELPERS_PER_USER_MAX: u64 = 256;
+
+const SURVEYS_MAX: u64 = 96;
+const SURVEYS_PER_USER_MAX: u64 = 24;

@@ -67,6 +67,8 @@ impl Fixture {
         let options = AgentOptions {
             settings: protocol::api::AgentSettings::default(),
             metrics_addr: None,
+            shutdown_timeout: std::time::Duration::ZERO,
+            boot_patience: std::time::Duration::ZERO,
             withheld_resources: WithheldResources::default(),
             protocol_versions: Versions::default(),
             balancing: BalancingOptions::default(),

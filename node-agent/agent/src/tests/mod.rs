@@ -74,6 +74,8 @@ fn alpha() -> TestAgent {
     let options = AgentOptions {
         settings: protocol::api::AgentSettings::default(),
         metrics_addr: None,
+        shutdown_timeout: std::time::Duration::ZERO,
+        boot_patience: std::time::Duration::ZERO,
         withheld_resources: WithheldResources::default(),
         protocol_versions: Versions::for_agents(),
         balancing: BalancingOptions {

@@ -10,8 +10,11 @@ pub struct CheckpointArgs {
     /// Kill the program once its checkpoint is safely on the disk
     #[arg(long)]
     pub stop: bool,
+    /// Also save its executables, libraries and scripts, so that it can be restored after an upgrade has replaced them
+    #[arg(long)]
+    pub with_code: bool,
     /// Verify a checkpoint, and list its processes and the files that it needs
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["stop", "pid", "file"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["stop", "with_code", "pid", "file"])]
     pub show: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]

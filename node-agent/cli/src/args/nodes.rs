@@ -49,6 +49,12 @@ pub struct AgentArgs {
     /// 80 % of this time, with no externally visible effects
     #[arg(long, value_name = "SECONDS", default_value_t = config::DEFAULT_LEASE_S, value_parser = clap::value_parser!(u32).range(1..=86_400))]
     pub lease: u32,
+    /// Most seconds for which a shutdown of the machine waits while jobs are being saved or processes are migrating
+    #[arg(long, value_name = "SECONDS", default_value_t = 1500, value_parser = clap::value_parser!(u32).range(20..=86_400))]
+    pub shutdown_timeout: u32,
+    /// Seconds after a reboot for which jobs wait for missing files, such as a home directory that is mounted late
+    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u32).range(0..=86_400))]
+    pub boot_patience: u32,
     /// Make --fail-fast the default of `homing run` on this node
     #[arg(long)]
     pub fail_fast: bool,

@@ -11,7 +11,7 @@ use checkpoint::description::Description;
 use checkpoint::file::{CheckpointFile, FormatError, has_magic};
 use checkpoint::keeper;
 use checkpoint::link::Link;
-use checkpoint::restore::{DeletedFiles, GrownOutput, GuessedFiles, RestoreError, Restorer};
+use checkpoint::restore::{DeletedFiles, GrownOutput, GuessedFiles, MissingCode, RestoreError, Restorer};
 use jobs::start::end_like;
 use machine::accounts::user_name;
 use machine::exit::{ExitCode, Failure};
@@ -45,6 +45,7 @@ pub(crate) fn restore_program(common: &CommonArgs, args: &RestoreArgs) -> Result
     let mut checkpoint =
         CheckpointFile::open(file).map_err(|error| RestoreError::from(error).to_failure(&what))?;
     checkpoint.set_hidden_files_aside();
+    checkpoint.use_copies_of_changed_code(None, MissingCode::Replace);
     let tree = &checkpoint.description;
     let origin = ProgramOrigin { pid: tree.processes[0].pid(), started_unix_ms: tree.origin.started_unix_ms };
     let mut others = running_restores(common).map_err(not_started)?.into_iter();

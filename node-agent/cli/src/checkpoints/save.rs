@@ -6,7 +6,8 @@ use std::os::unix::fs::{FileTypeExt, fchown};
 use std::path::Path;
 use std::time::Instant;
 
-use checkpoint::save::{Destination, ExpectedProcess, Order, Summary, save};
+use checkpoint::description::CopyPlace;
+use checkpoint::save::{Copies, Destination, ExpectedProcess, Order, Summary, save};
 use itertools::Itertools;
 use machine::accounts::user_name;
 use machine::exit::{ExitCode, Failure};
@@ -50,6 +51,7 @@ pub(super) fn save_program(
         stops: args.stop,
         started_unix_ms: restored.and_then(|restore| restore.origin).map(|origin| origin.started_unix_ms),
         job: None,
+        copies: Copies { code: args.with_code.then_some(CopyPlace::Content), has_outputs: false },
     };
     let written = file.file.try_clone().map_err(failed)?;
     let streams = [0, 1, 2].map(|fd| std::fs::metadata(format!("/proc/{}/fd/{fd}", program.pid)).ok());
@@ -57,8 +59,8 @@ pub(super) fn save_program(
     let mut destination = UsersFile { file, bar: ProgressBar::new(common), deadline, signals: &signals };
     let saved = save(&link, &order, &mut destination, &what);
     drop(destination);
-    let Summary { processes, bytes, replaced_streams, needs_input, lacks_temporary_files } =
-        saved.map_err(|failure| match failure.code {
+    let Summary { processes, bytes, replaced_streams, needs_input, lacks_temporary_files, has_code } = saved
+        .map_err(|failure| match failure.code {
             ExitCode::Refused => failure.with_advice(
                 "the program continues; the manual's page on checkpoints lists what can be saved",
             ),
@@ -93,6 +95,10 @@ pub(super) fn save_program(
         let why = "they are too large, unreadable or another user's, and a reboot may delete them";
         let advice = format!("keep a copy of those that `homing checkpoint --show {}` lists", path.display());
         caution("the checkpoint lacks temporary files that the program may need", why, &advice);
+    }
+    if args.with_code && !has_code {
+        let why = "the agent is older than this command, or the program's user cannot read its code";
+        caution("the checkpoint has no copies of the program's code", why, "restore it before an upgrade");
     }
     if args.json {
         return show::print_saved(path, written);

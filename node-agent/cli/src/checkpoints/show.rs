@@ -167,7 +167,7 @@ fn describe(checkpoint: &CheckpointFile) -> CheckpointJson<'_> {
         files: tree
             .files
             .iter()
-            .filter(|file| file.is_needed())
+            .filter(|file| file.is_needed() && !file.has_copy_of_code())
             .map(|file| describe_file(tree, file))
             .chain(tree.unsaved_temporary_files().map(|(path, _)| NeededFileJson {
                 path: path.to_string(),

@@ -1,5 +1,6 @@
 //! `homing show`: prints all that a job has requested and holds.
 
+use cluster::queue::TaskId;
 use itertools::Itertools;
 use job_options::slurm::clock;
 use job_options::{OPTIONS, ShownJob, Units};
@@ -7,13 +8,14 @@ use machine::exit::{ExitCode, Failure};
 use protocol::api::details::{DetailsQuery, TaskDetails};
 use protocol::api::job_client::JobClient;
 use protocol::api::jobs::{JobRequest, JobResponse, JobRow};
+use protocol::api::outlook::{Outlook, OutlookQuery};
 use serde::Serialize;
 use transport::escape;
 
 use super::unexpected_reply;
 use crate::args::CommonArgs;
-use crate::print_report;
 use crate::table::{format_bytes, format_ms};
+use crate::{outlook, print_report};
 
 /// Printed by `homing show`.
 #[derive(Serialize)]
@@ -22,6 +24,8 @@ struct ShownJobJson<'a> {
     job: &'a JobRow,
     /// Its requests and times. For an array, they are those of its unstarted tasks, or else of its first task.
     details: &'a TaskDetails,
+    /// What a loss would do to a running or suspended task; `None` otherwise, or if its home does not say.
+    outlook: Option<Outlook>,
 }
 
 /// A line's title and its value, if it has one.
@@ -40,10 +44,17 @@ pub(crate) async fn show_job(common: &CommonArgs, job: &str, is_json: bool) -> R
     let gone =
         || Failure::new(ExitCode::NotFound, format!("cannot show job {job}"), "its record has been removed");
     let details = rows.first().ok_or_else(gone)?;
-    let lines = lines(&row, details).into_iter();
+    let task = OutlookQuery::Task(TaskId { job: details.job, index: details.index.unwrap_or(0) });
+    let outlook =
+        match details.home.as_ref().filter(|_| row.array.is_none() && details.ended_unix_ms.is_none()) {
+            Some(home) => outlook::fetch_one(common, home, task).await,
+            None => None,
+        };
+    let prospects = outlook.iter().flat_map(outlook::lines).map(|(title, text)| (title, Some(text)));
+    let lines = lines(&row, details).into_iter().chain(prospects);
     let lines = lines.filter_map(|(title, value)| Some((title, value.filter(|value| !value.is_empty())?)));
-    let text = lines.map(|(title, value)| format!("{title:12}{}\n", escape::line(&value))).join("");
-    print_report(is_json, &ShownJobJson { job: &row, details }, text)
+    let text = lines.map(|(title, value)| format!("{title:11} {}\n", escape::line(&value))).join("");
+    print_report(is_json, &ShownJobJson { job: &row, details, outlook }, text)
 }
 
 fn lines(row: &JobRow, details: &TaskDetails) -> Vec<Line> {
@@ -99,6 +110,7 @@ mod tests {
             early_signal: Some(EarlySignal { signal: 10, before_ms: 5000, target: SignalTarget::Shell }),
             end_hook: text("h"),
             is_preemptible: true,
+            checkpoint_interval_ms: Some(8000),
             ..RequestDetails::default()
         };
         let details = TaskDetails {
@@ -123,7 +135,7 @@ mod tests {
             shown(&details),
             "account a; comment c; cpus 4; resources gpu=2; mem 5 B; mem-limit 6 B; time-limit 9.0 s; priority 7; \
              preemptible yes; after 1; after-any 2; node n1; not-node n2; partition p; \
-             signal 10 to the shell, 5.0 s before the limit; retries 3; restart always; on-end h; workdir /w; \
+             signal 10 to the shell, 5.0 s before the limit; retries 3; checkpoint-every 8.0 s; restart always; on-end h; workdir /w; \
              stdin i; stdout o; stderr e"
         );
         assert_eq!(

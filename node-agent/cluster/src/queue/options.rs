@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{JobSpec, SpecError, StoredScript, check_label};
+use crate::format::{StorageFormat, is_default};
 
 /// The part of a job's description that release 0.2.0 lacks. It is one field, because only a struct's last field can be
 /// omitted from its encoding.
@@ -44,6 +45,9 @@ pub struct JobOptions {
     /// Whether a running task is suspended for a job of higher priority.
     #[serde(default)]
     pub is_preemptible: bool,
+    /// The time between the periodic checkpoints of a running task. It needs storage format 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint_interval_ms: Option<u64>,
 }
 
 /// A signal that a task gets before its time limit.
@@ -72,6 +76,16 @@ pub enum SignalTarget {
 }
 
 impl JobOptions {
+    /// Returns the oldest storage format that can express these settings.
+    #[must_use]
+    pub fn required_format(&self) -> StorageFormat {
+        match self.checkpoint_interval_ms {
+            Some(_) => StorageFormat::V4,
+            None if is_default(self) => StorageFormat::V1,
+            None => StorageFormat::V3,
+        }
+    }
+
     pub(super) fn check(&self) -> Result<(), SpecError> {
         let texts = [("name", &self.name), ("comment", &self.comment), ("account", &self.account)];
         for (what, text) in
@@ -93,6 +107,19 @@ impl JobOptions {
 }
 
 impl JobSpec {
+    pub(super) fn check_periodic_checkpoints(&self) -> Result<(), SpecError> {
+        let Some(interval_ms) = self.options.checkpoint_interval_ms else { return Ok(()) };
+        if !CHECKPOINT_INTERVALS_MS.contains(&interval_ms) {
+            return Err(SpecError::CheckpointInterval);
+        }
+        let is_interactive = self.options.console_port.is_some().then_some("it is interactive");
+        let never_restarts = (self.restart != super::Restart::Always).then_some("they need --restart always");
+        self.obstacle_to_saving()
+            .or(is_interactive)
+            .or(never_restarts)
+            .map_or(Ok(()), |why| Err(SpecError::NoCheckpoints(why)))
+    }
+
     /// Returns the job's name, whether or not it is unique.
     #[must_use]
     pub fn any_name(&self) -> Option<&str> {
@@ -102,5 +129,7 @@ impl JobSpec {
 
 /// Maximum length of a name that may repeat, a comment, an account or a partition.
 pub(super) const TEXT_BYTES_MAX: usize = 1024;
+
+const CHECKPOINT_INTERVALS_MS: std::ops::RangeInclusive<u64> = 1000..=30 * 86_400_000;
 
 const SIGNAL_MAX: i32 = 31;

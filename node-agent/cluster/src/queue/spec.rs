@@ -208,6 +208,7 @@ impl JobSpec {
         self.name.as_deref().map_or(Ok(()), check_name)?;
         self.check_program()?;
         self.check_script()?;
+        self.check_periodic_checkpoints()?;
         self.options.check()?;
         if self.priority > PRIORITY_MAX {
             return Err(SpecError::PriorityTooHigh(self.priority));

@@ -31,6 +31,10 @@ pub enum SpecError {
     ZeroTimeLimit,
     #[error("a memory limit must be greater than 0")]
     ZeroMemoryLimit,
+    #[error("the time between checkpoints must be from 1 second to 30 days")]
+    CheckpointInterval,
+    #[error("the job cannot have periodic checkpoints, because {0}")]
+    NoCheckpoints(&'static str),
     #[error("a job can be retried at most {RETRIES_MAX} times, not {0}")]
     TooManyRetries(u32),
     #[error("the restart policy must be never or always, not `{0}`")]

@@ -24,6 +24,8 @@ pub enum SuspendCause {
     Shutdown,
     /// The job with this number needs its place.
     Preemption(u64),
+    /// The task was lost, and continues from its periodic checkpoint.
+    Loss,
 }
 
 /// The latest suspension of an attempt.
@@ -284,6 +286,21 @@ impl Queue {
         mut suspension: Suspension,
     ) -> Result<(), Refused> {
         let job = self.job_of_task_mut(id)?;
+        let is_lost_while_suspended = |task: &Task| {
+            let is_earlier =
+                |earlier: &Suspension| earlier.node == suspension.node && earlier.number < suspension.number;
+            suspension.cause == SuspendCause::Loss
+                && task.attempt == attempt
+                && task.suspension().is_some_and(is_earlier)
+        };
+        if job.stored_task(id.index).is_some_and(is_lost_while_suspended) {
+            // It has the same place in the queue, and only keeps nothing any more.
+            let earlier = job.tasks.entry(id.index).or_default().marks.last_suspension.as_mut();
+            earlier
+                .into_iter()
+                .for_each(|it| (it.number, it.kept) = (suspension.number, KeptTask::default()));
+            return Ok(());
+        }
         let task = job.running_attempt(id, attempt, suspension.node)?;
         if suspension.number <= task.suspension_count() || task.must_stop() {
             return Err(stale_error(job, id, attempt));

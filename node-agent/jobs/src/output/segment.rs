@@ -2,13 +2,13 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{MetadataExt, symlink};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::{FIRST_OFFSET_LINK_EXTENSION, SEGMENT_BYTES, Stream, segment_numbers};
+use super::{SEGMENT_BYTES, Stream, segment_numbers};
 
 /// One file of an attempt's output.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ impl OutputSegment {
         let before = file.metadata()?;
         let end = self.index_in_stream * SEGMENT_BYTES + before.len();
         if end > self.stream.first_kept_offset(&self.dir)? {
-            self.set_first_kept_offset(end)?;
+            self.stream.set_first_kept_offset(&self.dir, end)?;
         }
         if before.len() >= SEGMENT_BYTES {
             fs::remove_file(path)?;
@@ -49,13 +49,5 @@ impl OutputSegment {
             fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, before.len())?;
         }
         Ok(before.blocks().saturating_sub(file.metadata()?.blocks()) * 512)
-    }
-
-    fn set_first_kept_offset(&self, offset: u64) -> io::Result<()> {
-        let new = self.stream.file_path(&self.dir, "new");
-        // A killed agent may have left this temporary link behind.
-        let _ = fs::remove_file(&new);
-        symlink(offset.to_string(), &new)?;
-        fs::rename(new, self.stream.file_path(&self.dir, FIRST_OFFSET_LINK_EXTENSION))
     }
 }

@@ -1,7 +1,7 @@
 //! Records in which order the parent has read a job's two streams, so that `homing logs` can interleave them.
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde::{Deserialize, Serialize};
 
 use super::Stream;
+use crate::if_exists;
 
 /// A place in a stream before which the other stream has got new output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,6 +71,13 @@ pub(super) fn read(dir: &Path, stream: Stream, offset: u64, length: usize) -> Ve
         bytes.as_chunks::<8>().0.as_chunks::<2>().0.iter().map(|record| record.map(u64::from_le_bytes));
     let turns = turns.map(|[offset, other_length]| Turn { offset, other_length });
     turns.filter(|turn| (offset..offset.saturating_add(length as u64)).contains(&turn.offset)).collect()
+}
+
+/// Removes the turns from offset `length` on.
+pub(super) fn cut_back(dir: &Path, stream: Stream, length: u64) -> io::Result<()> {
+    let count = read(dir, stream, 0, usize::try_from(length).unwrap_or(usize::MAX)).len();
+    let file = if_exists(File::options().write(true).open(stream.file_path(dir, EXTENSION)))?;
+    file.iter().try_for_each(|file| file.set_len((count * size_of::<[u64; 2]>()) as u64))
 }
 
 const EXTENSION: &str = "turns";

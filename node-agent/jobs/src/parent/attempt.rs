@@ -23,6 +23,8 @@ use tokio::time::{sleep, timeout};
 use super::copy::{CopyProgress, copy_output};
 use super::kept::{Keeper, KeptProcesses, ThawError, Wakeup, lost_with_helper};
 use super::link::{DONE_MESSAGE, IDLE_MESSAGE, RUNNING_MESSAGE};
+use super::missing::find_late_path;
+use super::periodic::Periodic;
 use super::renewal::Occasion;
 use super::resume::{RestoreFailure, ResumeError, Resumption};
 use super::signals::{ParentSignals, lost_in_shutdown};
@@ -32,11 +34,13 @@ use super::suspend::Suspender;
 use super::time_limit::TimeLimit;
 use crate::launch::Launch;
 use crate::output::{self, OutputWriter};
-use crate::record::{FinalStatus, Mark, RecordLock, StartedProcess, SuspendedAttempt, TaskRecord};
+use crate::record::{
+    AttemptProgress, FinalStatus, Mark, RecordLock, StartedProcess, SuspendedAttempt, TaskRecord,
+};
 use crate::script::AttemptScript;
 use crate::shutdown::ShutdownMark;
-use crate::tree;
 use crate::usage::{HomeUsage, ReapedUsage};
+use crate::{if_exists, tree};
 
 /// How an attempt gets its program.
 pub(super) enum Beginning {
@@ -55,6 +59,8 @@ pub(super) struct Attempt<'a, N, C> {
     cgroup: Option<&'a TaskCgroup>,
     notify_agent: N,
     call_agent: C,
+    /// What a rollback must not take back.
+    progress: Cell<AttemptProgress>,
 }
 
 /// A program that has begun to run under this parent.
@@ -78,7 +84,17 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
     ) -> io::Result<Attempt<'a, N, C>> {
         let dir = File::open(record.dir())?;
         let pinned_record = TaskRecord::from_dir(procfs::fd_path(&dir));
-        Ok(Attempt { record, pinned_record, _dir: dir, launch, parent, cgroup, notify_agent, call_agent })
+        Ok(Attempt {
+            record,
+            pinned_record,
+            _dir: dir,
+            launch,
+            parent,
+            cgroup,
+            notify_agent,
+            call_agent,
+            progress: Cell::default(),
+        })
     }
 
     /// Runs the attempt until its last process has exited. `exits` receives SIGCHLD. Returns this process if it has
@@ -110,6 +126,11 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
         child: WaitingChild,
         signals: &mut ParentSignals,
     ) -> Option<Stretch> {
+        // After an error, the start itself finds out.
+        let late = find_late_path(self.launch).await.unwrap_or_default();
+        if self.record.set_missing_path(late.as_deref()).is_ok() && late.is_some() {
+            return None;
+        }
         if let Some(delay) = AttemptScript::of(self.launch).and_then(|script| script.start_delay()) {
             sleep(delay).await;
         }
@@ -138,6 +159,7 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
         signals: &mut ParentSignals,
     ) -> Option<Stretch> {
         let Attempt { record, launch, parent, cgroup, .. } = *self;
+        self.progress.set(AttemptProgress { suspensions: earlier.number, run_ms: earlier.run_ms });
         if !earlier.is_saved() {
             self.write_status_durably(lock, &earlier.ended(lost_with_helper())).await;
             return None;
@@ -157,17 +179,20 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
         } else {
             GuessedFiles::Refuse
         };
-        let resumed = async {
-            let writers = OutputWriter::continuing_pair(self.pinned_record.dir())?;
-            Ok((Resumption { record, lock, launch, parent, cgroup, guessed }.resume(signals).await?, writers))
-        };
-        match resumed.await {
+        let (rollback, is_patient) = (earlier.rollback.as_ref(), !is_requested);
+        let resumption = Resumption { record, lock, launch, parent, cgroup, guessed, rollback, is_patient };
+        let resumed = resumption.resume(self.pinned_record.dir(), signals).await;
+        let late = if let Err(ResumeError::Late(path)) = &resumed { Some(path.as_str()) } else { None };
+        if let Err(error) = record.set_missing_path(late) {
+            tracing::warn!(%error, "cannot record whether the job waits for a file");
+        }
+        match resumed {
             Ok((program, writers)) => {
                 let (time_limit, started) =
                     (TimeLimit::resumed(launch, &earlier), (unix_ms(), Instant::now()));
                 return Some(Stretch { program, writers, time_limit, started, earlier: Some(earlier) });
             }
-            Err(ResumeError::Interrupted) => {}
+            Err(ResumeError::Interrupted | ResumeError::Late(_)) => {}
             Err(ResumeError::Failed(RestoreFailure { reason, guesses_receipt })) => {
                 let failed =
                     SuspendedAttempt { kept: KeptTask::default(), ..earlier.failed(reason, guesses_receipt) };
@@ -194,7 +219,9 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
         let mut supervisor = Supervisor::new(started, self.pinned_record.clone(), losses, exits);
         let progress = CopyProgress::new(earlier.as_ref().map_or(0, |earlier| earlier.dropped_bytes));
         // A copier closes its pipe only once that is empty and has no writer, so closing these never waits for a lock.
-        let open_pipes: Vec<OwnedFd> = outputs.iter().flat_map(|pipe| pipe.get_ref().try_clone()).collect();
+        let open_pipes: Arc<Vec<OwnedFd>> =
+            Arc::new(outputs.iter().flat_map(|pipe| pipe.get_ref().try_clone()).collect());
+        supervisor.periodic = Periodic::new((&self.pinned_record, launch), &open_pipes, &progress);
         let copies = outputs.into_iter().zip(writers);
         let mut copies = join_all(
             copies.map(|(output, writer)| tokio::spawn(copy_output(output, writer, Arc::clone(&progress)))),
@@ -226,7 +253,7 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
                 // A gate sends its failure before it exits.
                 biased;
                 never = &mut report_start => never,
-                outcome = supervisor.wait_for_program(&mut time_limit, signals, &suspender, &report) => outcome,
+                outcome = supervisor.wait_for_program(&mut time_limit, signals, &suspender, &usage_with, &report) => outcome,
             };
             let (cause, kept) = match outcome {
                 Outcome::Ended(end) => {
@@ -236,8 +263,7 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
                 Outcome::Frozen(cause, kept) => (cause, Some(*kept)),
             };
             let ((run_ms, is_warned), began) = (time_limit.progress(), Instant::now());
-            let frozen = tree::task_processes(supervisor.program(), began);
-            let usage = usage_with(supervisor.usage().with_unreaped(&frozen));
+            let usage = usage_with(supervisor.current_usage());
             // Only a process outside the job can still write to the pipes.
             let _ = timeout(SUSPENDED_DRAIN_TIMEOUT, progress.wait_until_stored(&open_pipes)).await;
             let suspended = SuspendedAttempt {
@@ -250,7 +276,9 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
                 dropped_bytes: progress.dropped_bytes(),
                 usage,
                 kept: kept.as_ref().map(|kept| kept.state.clone()).unwrap_or_default(),
+                rollback: None,
             };
+            self.progress.set(AttemptProgress { suspensions: suspended.number, run_ms });
             self.write_with_retry(|record| {
                 output::sync(record.dir()).and_then(|()| record.write_suspended(&lock, &suspended))
             })
@@ -271,12 +299,19 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
             report().await;
         };
         drop(open_pipes);
+        self.progress.set(AttemptProgress { suspensions, run_ms: time_limit.progress().0 });
         let usage = usage_with(supervisor.usage());
         if end == AttemptEnd::TimeLimit && launch.setting.has_slurm_variables {
             output::redirected::report_time_limit(launch).await;
         }
-        let is_long = started_at.elapsed() >= SYNCED_RUN_TIME_MIN || suspensions > 0;
+        let is_long = started_at.elapsed() >= SYNCED_RUN_TIME_MIN
+            || suspensions > 0
+            || launch.options.checkpoint_interval_ms.is_some();
         let end = self.check_exit(end, is_long, signals).await;
+        if matches!(end, AttemptEnd::Lost { .. }) && self.pinned_record.periodic_checkpoint().is_some() {
+            // The attempt continues from its checkpoint, so nothing may be left of it.
+            tree::kill_after(supervisor.program(), Duration::ZERO).await;
+        }
         // The program's output is already in the pipes, but leftover processes may keep them open for a long time.
         let drained = timeout(OUTPUT_DRAIN_TIMEOUT, &mut copies).await.ok();
         let (dropped_bytes, has_leftovers) = (progress.dropped_bytes(), supervisor.has_processes());
@@ -352,6 +387,8 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
                 Ok(()) => return Some((lock, suspended.number)),
                 Err(ThawError::Failed(still_kept, reason)) => {
                     (kept, suspended) = (*still_kept, suspended.failed(reason, None));
+                    self.progress
+                        .set(AttemptProgress { suspensions: suspended.number, run_ms: suspended.run_ms });
                     self.write_with_retry(|record| record.write_suspended(&lock, &suspended)).await;
                 }
                 Err(ThawError::Died(checkpoint)) => {
@@ -396,13 +433,13 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
     async fn write_status_durably(&self, lock: &RecordLock, status: &FinalStatus) {
         let synced_output = output::sync(self.pinned_record.dir());
         self.write_status(lock, status).await;
-        if let Err(error) = synced_output.and(self.pinned_record.sync_status()) {
+        if let Err(error) = synced_output.and(if_exists(self.pinned_record.sync_status())) {
             tracing::warn!("cannot sync the job's output and status to disk: {error}");
         }
     }
 
     async fn write_status(&self, lock: &RecordLock, status: &FinalStatus) {
-        self.write_with_retry(|record| record.write_status(lock, status)).await;
+        self.write_with_retry(|record| record.write_end(lock, status, self.progress.get())).await;
     }
 
     /// Writes the attempt's state to its record, retrying indefinitely, because only this process knows it.

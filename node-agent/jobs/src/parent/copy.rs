@@ -39,11 +39,14 @@ impl CopyProgress {
         self.dropped_bytes.load(Ordering::Relaxed)
     }
 
-    /// Waits until all that has been written to the pipes is stored.
+    /// Returns whether all that has been written to the pipes is stored.
+    pub(super) fn is_stored(&self, pipes: &[OwnedFd]) -> bool {
+        !pipes.iter().any(|pipe| events(pipe, Some(&Timespec::default())).contains(PollFlags::IN))
+            && self.busy_count.load(Ordering::SeqCst) == 0
+    }
+
     pub(super) async fn wait_until_stored(&self, pipes: &[OwnedFd]) {
-        while pipes.iter().any(|pipe| events(pipe, Some(&Timespec::default())).contains(PollFlags::IN))
-            || self.busy_count.load(Ordering::SeqCst) > 0
-        {
+        while !self.is_stored(pipes) {
             sleep(STORED_POLL_INTERVAL).await;
         }
     }

@@ -11,14 +11,15 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use checkpoint::Progress;
+use checkpoint::code_store::CodeStore;
 use checkpoint::link::Link;
 use checkpoint::save::kept::{KeptTree, Patience};
 use checkpoint::save::{self, Destination, Order};
 use cluster::queue::UnusableCheckpoint;
 
-use super::suspend::{allocate_within_share, patience, shorten_reason};
+use super::suspend::{allocate_within_share, open_code_store, patience, shorten_reason};
 use crate::launch::Launch;
-use crate::record::TaskRecord;
+use crate::record::{CheckpointKind, TaskRecord};
 
 /// Decides when a checkpoint is renewed, and records whether it is usable.
 #[derive(Debug)]
@@ -154,10 +155,9 @@ impl Renewal {
     }
 
     fn save(&self, link: &Link, patience: Patience<'_>) -> Result<File, String> {
-        let old_bytes = self.record.checkpoint_usage().map_or(0, |(_, bytes)| bytes);
         let file =
             self.record.create_next_checkpoint(self.launch.owner.uid).map_err(|error| error.to_string())?;
-        let mut next = NextCheckpoint { renewal: self, patience, file, old_bytes, is_committed: false };
+        let mut next = NextCheckpoint { renewal: self, patience, file, is_committed: false };
         match save::save(link, &self.order, &mut next, "") {
             Err(failure) if !next.is_committed => Err(failure.why.join("; ")),
             _ => {
@@ -216,7 +216,6 @@ struct NextCheckpoint<'a> {
     renewal: &'a Renewal,
     patience: Patience<'a>,
     file: File,
-    old_bytes: u64,
     is_committed: bool,
 }
 
@@ -227,7 +226,11 @@ impl Destination for NextCheckpoint<'_> {
 
     fn reserve(&mut self, bytes: u64) -> io::Result<()> {
         let Renewal { record, launch, .. } = self.renewal;
-        allocate_within_share(record, launch, &self.file, bytes, self.old_bytes)
+        allocate_within_share(record, launch, &self.file, bytes)
+    }
+
+    fn open_code_store(&mut self) -> Option<CodeStore> {
+        open_code_store(&self.renewal.record, &self.renewal.launch, CheckpointKind::Suspension)
     }
 
     fn poll(&mut self, _: Option<Progress>) -> io::Result<()> {

@@ -3,18 +3,23 @@
 //! The parent forks a builder, which is root and creates the processes, and a restorer, which is the job's owner and
 //! alone reads the checkpoint. The restorer lets the tree run only after the record has stopped being suspended.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
-use std::time::Duration;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
 
 use checkpoint::caller::Mounts;
 use checkpoint::file::CheckpointFile;
 use checkpoint::restore::{
-    DeletedFiles, GrownOutput, GuessedFiles, RestoreError, Restorer, create_temporary_files,
+    DeletedFiles, GrownOutput, GuessedFiles, MissingCode, RestoreError, Restorer, Rollback,
+    create_temporary_files,
 };
 use checkpoint::{link, skeleton};
 use cluster::queue::{AttemptEnd, JobOwner};
+use itertools::Itertools;
 use machine::exit::error_chain;
 use machine::mark::RunMark;
 use machine::procfs::{self, Process};
@@ -22,15 +27,19 @@ use machine::sys::namespaces::{fork_child, wait_child};
 use machine::sys::{confine, fds, inherited, spawn};
 use machine::user_files::Credentials;
 use migration::arrive::cgroups::TaskCgroup;
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
+use transport::wire::stored::{self, StorageFormat};
 
 use super::link::Link;
 use super::signals::ParentSignals;
 use super::spawn::{RunningProgram, enter_cgroup, pipe_owned_by, register_outputs};
 use super::suspend::{shorten_reason, transfer_timeout};
+use crate::boot::BootPatience;
 use crate::launch::Launch;
 use crate::limits;
-use crate::record::{Mark, RecordLock, StartedProcess, TaskRecord};
+use crate::output::{self, OutputWriter};
+use crate::record::{CheckpointKind, Mark, PendingRollback, RecordLock, StartedProcess, TaskRecord};
 use crate::script::AttemptScript;
 
 /// Why an attempt has not been resumed. No process of it is left.
@@ -39,11 +48,14 @@ pub(super) enum ResumeError {
     Failed(RestoreFailure),
     /// The machine is shutting down. The checkpoint is still valid.
     Interrupted,
+    /// This path is missing, and may yet be mounted.
+    Late(String),
     /// The attempt is to be stopped, or a part of the program may have run.
     Ended(AttemptEnd),
 }
 
 /// Why a restore has failed.
+#[derive(Serialize, Deserialize)]
 pub(super) struct RestoreFailure {
     pub(super) reason: String,
     /// Set if it only lacks temporary files that the program may need.
@@ -55,24 +67,56 @@ impl RestoreFailure {
         RestoreFailure { reason: reason.into(), guesses_receipt: None }
     }
 
-    /// Returns the restorer's message for an error.
-    fn encode(error: &RestoreError) -> String {
-        let RestoreError::GuessedFiles { receipt, .. } = error else {
-            return shorten_reason(&error_chain(error));
-        };
+    fn of(error: &RestoreError, guessed: GuessedFiles<'_>) -> RestoreFailure {
         // The queue may cut off the end.
-        let reason = format!(
-            "put these files right, requeue it, or resume again in this boot to continue with them as they are: {error}"
-        );
-        format!("{receipt}{RECEIPT_END}{}", shorten_reason(&reason))
+        let (reason, guesses_receipt) = match error {
+            RestoreError::GuessedFiles { receipt, .. } => (
+                format!(
+                    "put these files right, requeue it, or resume again in this boot to continue with them as they are: {error}"
+                ),
+                Some(receipt.clone()),
+            ),
+            RestoreError::SharedOutputs(_) => (
+                format!(
+                    "requeue it, or resume again to go back to its checkpoint, which keeps a copy of each file that it changes: {error}"
+                ),
+                // Nobody may read the reason of a try that no user has asked for.
+                (guessed != GuessedFiles::Refuse).then(|| SHARED_OUTPUTS_RECEIPT.into()),
+            ),
+            _ => (error_chain(error), None),
+        };
+        RestoreFailure { reason: shorten_reason(&reason), guesses_receipt }
+    }
+}
+
+/// A message of the restorer.
+#[derive(Serialize, Deserialize)]
+enum Report {
+    /// The tree is complete, perhaps with a warning. The second such report says that it runs.
+    Done(Option<String>),
+    Late(String),
+    Failed(RestoreFailure),
+}
+
+impl Report {
+    fn send(&self, parent: &OwnedFd) -> io::Result<()> {
+        Ok(fds::send(
+            parent.as_fd(),
+            &stored::encode(self, StorageFormat::V1).map_err(io::Error::other)?,
+            None,
+        )?)
     }
 
-    fn decode(message: &str) -> RestoreFailure {
-        match message.split_once(RECEIPT_END) {
-            Some((receipt, reason)) => {
-                RestoreFailure { reason: reason.into(), guesses_receipt: Some(receipt.into()) }
+    /// Returns the warning that comes with a success, if any.
+    async fn receive(restorer: &Link) -> Result<Option<String>, ResumeError> {
+        let report = restorer.receive_from_user().await.and_then(|message| stored::decode(&message).ok());
+        match report {
+            Some(Report::Done(warning)) => Ok(warning),
+            Some(Report::Late(path)) => Err(ResumeError::Late(path)),
+            Some(Report::Failed(failure)) => Err(ResumeError::Failed(failure)),
+            None => {
+                Err(ResumeError::Failed(RestoreFailure::new("the process that restores it has been killed")))
             }
-            None => RestoreFailure::new(message),
         }
     }
 }
@@ -91,19 +135,31 @@ pub(super) struct Resumption<'a> {
     pub(super) parent: &'a Process,
     pub(super) cgroup: Option<&'a TaskCgroup>,
     pub(super) guessed: GuessedFiles<'a>,
+    pub(super) rollback: Option<&'a PendingRollback>,
+    /// Whether no user has asked for this try. It then waits for late files.
+    pub(super) is_patient: bool,
 }
 
 impl Resumption<'_> {
-    pub(super) async fn resume(&self, signals: &mut ParentSignals) -> Result<RunningProgram, ResumeError> {
-        let resumed = self.try_resume(signals).await;
+    /// Returns the program, and the writers that continue its output in `output_dir`.
+    pub(super) async fn resume(
+        &self,
+        output_dir: &Path,
+        signals: &mut ParentSignals,
+    ) -> Result<(RunningProgram, [OutputWriter; 2]), ResumeError> {
+        let resumed = self.try_resume(output_dir, signals).await;
         match resumed {
             Ok(_) | Err(ResumeError::Ended(_)) => self.record.remove_checkpoint(),
-            Err(ResumeError::Failed(_) | ResumeError::Interrupted) => {}
+            Err(ResumeError::Failed(_) | ResumeError::Interrupted | ResumeError::Late(_)) => {}
         }
         resumed.inspect_err(|_| skeleton::kill_descendants())
     }
 
-    async fn try_resume(&self, signals: &mut ParentSignals) -> Result<RunningProgram, ResumeError> {
+    async fn try_resume(
+        &self,
+        output_dir: &Path,
+        signals: &mut ParentSignals,
+    ) -> Result<(RunningProgram, [OutputWriter; 2]), ResumeError> {
         let (restorer, program) = tokio::select! {
             restored = self.restore() => restored?,
             error = self.interruption(signals) => return Err(error),
@@ -113,11 +169,19 @@ impl Resumption<'_> {
                 reason: format!("it was lost while it was resumed: {why}"),
             })
         };
+        self.rollback
+            .iter()
+            .try_for_each(|rollback| output::cut_back(output_dir, rollback.output_lengths))?;
+        let writers = OutputWriter::continuing_pair(output_dir)?;
         self.record.write_started(self.lock, &program.started)?;
         self.record.clear_suspended(self.lock).map_err(|error| lost(&error.to_string()))?;
         restorer.send(RUN_MESSAGE, None).map_err(|errno| lost(&errno.to_string()))?;
         tokio::select! {
-            reply = receive_success(&restorer) => reply.map(|_| program).map_err(|failure| lost(&failure.reason)),
+            reply = Report::receive(&restorer) => match reply {
+                Ok(_) => Ok((program, writers)),
+                Err(ResumeError::Failed(failure)) => Err(lost(&failure.reason)),
+                Err(_) => Err(lost("its restorer has sent an invalid report")),
+            },
             _ = self.interruption(signals) => Err(lost("that was interrupted")),
         }
     }
@@ -164,23 +228,28 @@ impl Resumption<'_> {
         ];
         let [existed, recreated] = [self.record.existed_list(), self.record.recreated_list(owner.uid)]
             .map(|path| CheckpointFile::open_list(&path));
-        kept.extend(update.iter().chain(&existed).chain(&recreated).map(File::as_raw_fd));
+        let kind =
+            if self.rollback.is_some() { CheckpointKind::Periodic } else { CheckpointKind::Suspension };
+        let code = self.record.open_code(kind)?;
+        kept.extend(update.iter().chain(&existed).chain(&recreated).chain(&code).map(File::as_raw_fd));
         let saved = SavedFiles {
             checkpoint,
             update,
             existed,
             recreated,
-            is_outdated: self.record.has_mark(Mark::Outdated),
+            code,
+            is_outdated: self.record.has_mark(Mark::Outdated) && self.rollback.is_none(),
         };
+        let waits_for_files = self.is_patient && BootPatience::current(&self.launch.wardens).is_some();
         let (restorer, _) = self.fork(kept, move |parent| {
             let restored =
-                run_restorer(owner, (saved, self.guessed), &to_builder, [out_end, err_end], parent);
-            let message =
-                restored.map_or_else(|error| RestoreFailure::encode(&error), |()| SUCCESS_MESSAGE.into());
-            Ok(fds::send(parent.as_fd(), message.as_bytes(), None)?)
+                self.run_restorer((saved, waits_for_files), &to_builder, [out_end, err_end], parent);
+            restored
+                .unwrap_or_else(|error| Report::Failed(RestoreFailure::of(&error, self.guessed)))
+                .send(parent)
         })?;
         drop(to_restorer);
-        let restore_warning = receive_success(&restorer).await.map_err(ResumeError::Failed)?;
+        let restore_warning = Report::receive(&restorer).await?;
         let pid =
             builder.receive().await.and_then(|(bytes, _)| bytes.try_into().ok()).map(u32::from_ne_bytes);
         // Only then is the program this process's child.
@@ -196,6 +265,57 @@ impl Resumption<'_> {
             restorer,
             RunningProgram { started, outputs: register_outputs([out, err])?, deadline: None, gate: None },
         ))
+    }
+
+    /// Runs in the restorer, and returns its last report.
+    fn run_restorer(
+        &self,
+        (saved, waits_for_files): (SavedFiles, bool),
+        builder: &link::Link,
+        [out, err]: [OwnedFd; 2],
+        parent: &OwnedFd,
+    ) -> Result<Report, RestoreError> {
+        let owner = &self.launch.owner;
+        // This reads the process's own memory through `/proc`, which only root can.
+        let _ = migration::vdso::Image::local();
+        confine::become_user(owner.uid, owner.gid, &owner.groups)
+            .and_then(|()| confine::set_not_dumpable())
+            .map_err(io::Error::from)?;
+        let missing = if waits_for_files { MissingCode::Refuse } else { MissingCode::Replace };
+        let (mut checkpoint, null) = (saved.read(missing)?, File::open("/dev/null")?);
+        // A rollback would create a missing output again, below a mount that is yet to come.
+        if waits_for_files && let Some(path) = checkpoint.description.first_missing_path() {
+            return Ok(Report::Late(shorten_reason(&path.to_string_lossy())));
+        }
+        let cut_off = self.roll_back(&mut checkpoint)?;
+        let deleted = if self.rollback.is_some() { DeletedFiles::Named } else { DeletedFiles::Needed };
+        let restorer = Restorer::new(&checkpoint, GrownOutput::KeepAppended, (deleted, self.guessed))?;
+        let restored = restorer.restore(builder, [null.as_fd(), out.as_fd(), err.as_fd()], |_| {})?;
+        let mark = procfs::parent_and_start(restored.program)
+            .map(|(_, ticks)| RunMark::new(restored.program.get(), ticks));
+        let warning = restored.warning().into_iter().chain(cut_off).join("; ");
+        Report::Done((!warning.is_empty()).then(|| shorten_reason(&warning))).send(parent)?;
+        let mut message = [0; RUN_MESSAGE.len()];
+        fds::receive(parent.as_fd(), &mut message).map_err(io::Error::from)?;
+        if message != RUN_MESSAGE {
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+        }
+        restored.resume(mark).map(|()| Report::Done(None))
+    }
+
+    /// Takes the outputs back after a loss. Returns a warning that says where their later content is.
+    fn roll_back(&self, checkpoint: &mut CheckpointFile) -> Result<Option<String>, RestoreError> {
+        let Some(pending) = self.rollback else { return Ok(None) };
+        let rollback = Rollback {
+            is_shared: &|path| is_shared_by_tasks(self.launch, path),
+            ended_at: UNIX_EPOCH + Duration::from_millis(pending.gone_unix_ms),
+            is_agreed: self.guessed == GuessedFiles::OmitReported(SHARED_OUTPUTS_RECEIPT),
+        };
+        // Every user can read a warning, so it names no file.
+        let describe = |suffix| {
+            format!("its outputs have gone back, and their later content is in files that end with .{suffix}")
+        };
+        Ok(rollback.apply(checkpoint)?.map(describe))
     }
 
     /// Runs `work` in a child that has the job's limits, the descriptors `kept`, and a socket to this process.
@@ -225,11 +345,12 @@ struct SavedFiles {
     update: Option<File>,
     existed: Option<File>,
     recreated: Option<File>,
+    code: Option<File>,
     is_outdated: bool,
 }
 
 impl SavedFiles {
-    fn read(self) -> Result<CheckpointFile, RestoreError> {
+    fn read(self, missing: MissingCode) -> Result<CheckpointFile, RestoreError> {
         let mut checkpoint = CheckpointFile::open(self.checkpoint)?;
         self.update.iter().try_for_each(|update| checkpoint.apply_update(update))?;
         self.existed.iter().for_each(|list| checkpoint.read_existed_list(list));
@@ -238,56 +359,20 @@ impl SavedFiles {
         checkpoint.may_lack_changes = self.is_outdated;
         // The restore reports what fails here. If it is refused, the list must have the entries that it would have created.
         let _ = create_temporary_files(&checkpoint, self.existed.as_ref());
+        checkpoint.use_copies_of_changed_code(self.code.as_ref(), missing);
         Ok(checkpoint)
     }
 }
 
-/// Returns the warning that comes with a success, if any.
-async fn receive_success(restorer: &Link) -> Result<Option<String>, RestoreFailure> {
-    match restorer.receive_from_user().await {
-        Some(message) => {
-            let message = String::from_utf8_lossy(&message);
-            let warning =
-                message.strip_prefix(SUCCESS_MESSAGE).ok_or_else(|| RestoreFailure::decode(&message))?;
-            Ok((!warning.is_empty()).then(|| warning.to_owned()))
-        }
-        None => Err(RestoreFailure::new("the process that restores it has been killed")),
-    }
+/// Returns whether the other tasks of an array probably have the same file, because its path lacks this one's index.
+fn is_shared_by_tasks(launch: &Launch, path: &Path) -> bool {
+    let name = path.strip_prefix(OsStr::from_bytes(&launch.setting.dir)).unwrap_or(path).to_string_lossy();
+    let mut numbers = name.split(|letter: char| !letter.is_ascii_digit());
+    launch.is_of_array() && !numbers.any(|number| number.parse() == Ok(launch.task.index))
 }
 
-fn run_restorer(
-    owner: &JobOwner,
-    (saved, guessed): (SavedFiles, GuessedFiles<'_>),
-    builder: &link::Link,
-    [out, err]: [OwnedFd; 2],
-    parent: &OwnedFd,
-) -> Result<(), RestoreError> {
-    // This reads the process's own memory through `/proc`, which only root can.
-    let _ = migration::vdso::Image::local();
-    confine::become_user(owner.uid, owner.gid, &owner.groups)
-        .and_then(|()| confine::set_not_dumpable())
-        .map_err(io::Error::from)?;
-    let (checkpoint, null) = (saved.read()?, File::open("/dev/null")?);
-    let restorer = Restorer::new(&checkpoint, GrownOutput::KeepAppended, (DeletedFiles::Needed, guessed))?;
-    let restored = restorer.restore(builder, [null.as_fd(), out.as_fd(), err.as_fd()], |_| {})?;
-    let mark = procfs::parent_and_start(restored.program)
-        .map(|(_, ticks)| RunMark::new(restored.program.get(), ticks));
-    let report = SUCCESS_MESSAGE.to_owned() + &restored.warning().unwrap_or_default();
-    fds::send(parent.as_fd(), report.as_bytes(), None).map_err(io::Error::from)?;
-    let mut message = [0; RUN_MESSAGE.len()];
-    fds::receive(parent.as_fd(), &mut message).map_err(io::Error::from)?;
-    if message == RUN_MESSAGE {
-        restored.resume(mark)
-    } else {
-        Err(io::Error::from(io::ErrorKind::UnexpectedEof).into())
-    }
-}
-
-/// Starts the restorer's report that the tree is complete, and later that it runs. A warning may follow. Any other message is an error.
-const SUCCESS_MESSAGE: &str = "\0\0";
-
-/// Follows the receipt in the restorer's message for [`RestoreError::GuessedFiles`]. No path contains it.
-const RECEIPT_END: char = '\0';
+/// Shows that a `homing resume` has printed which outputs may hold the work of others.
+const SHARED_OUTPUTS_RECEIPT: &str = "outputs";
 
 const RUN_MESSAGE: &[u8] = b"go";
 

@@ -1,5 +1,6 @@
 //! Reaps the process tree of an attempt, and terminates it when the attempt must end.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::queue::{AttemptEnd, EarlySignal, SuspendCause};
@@ -15,12 +16,13 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::kept::KeptProcesses;
+use super::periodic::{Occasion, Periodic};
 use super::signals::ParentSignals;
 use super::suspend::{SuspendError, Suspender, Suspension};
 use super::time_limit::TimeLimit;
 use crate::record::{StartedProcess, TaskRecord};
 use crate::tree::{self, SIGTERM_GRACE_PERIOD};
-use crate::usage::ReapedUsage;
+use crate::usage::{HomeUsage, ReapedUsage};
 
 /// Watches a job's program and all its descendants, from the job's parent process.
 pub(super) struct Supervisor {
@@ -31,7 +33,8 @@ pub(super) struct Supervisor {
     reaper: JoinHandle<()>,
     usage: watch::Receiver<ReapedUsage>,
     /// It exists until the attempt ends.
-    losses: Option<LossReportFile>,
+    losses: Option<Arc<LossReportFile>>,
+    pub(super) periodic: Option<Periodic>,
 }
 
 /// Why an attempt has stopped running.
@@ -61,23 +64,34 @@ impl Supervisor {
         let (sender, program_end) = oneshot::channel();
         let (usage_sender, usage) = watch::channel(ReapedUsage::default());
         let reaper = tokio::spawn(reap_children(started.pid, sender, usage_sender, exits));
-        Supervisor { program: started, record, program_end, reaper, usage, losses: Some(losses) }
+        Supervisor {
+            program: started,
+            record,
+            program_end,
+            reaper,
+            usage,
+            losses: Some(Arc::new(losses)),
+            periodic: None,
+        }
     }
 
     /// Waits for the attempt to end or to be suspended. Unless the program has exited by itself or is frozen, its whole
-    /// tree is gone by then. `on_refusal` is called when a suspension has been refused.
+    /// tree is gone by then. `on_refusal` is called when a suspension or a periodic checkpoint has been refused.
     pub(super) async fn wait_for_program(
         &mut self,
         time_limit: &mut TimeLimit,
         signals: &mut ParentSignals,
         suspender: impl Fn() -> Suspender,
+        usage_with: impl Fn(ReapedUsage) -> HomeUsage,
         on_refusal: impl AsyncFn(),
     ) -> Outcome {
         let mut exit = None;
         let mut wake = signal(SignalKind::from_raw(super::WAKE_SIGNAL)).ok();
         time_limit.update(&self.record);
         let stop = loop {
+            let checkpoint_at = self.periodic.as_ref().map(|periodic| Instant::from_std(periodic.due_at()));
             let poll_at = Instant::now() + STOP_POLL_INTERVAL;
+            let poll_at = checkpoint_at.map_or(poll_at, |at| at.min(poll_at));
             tokio::select! {
                 end = &mut self.program_end => exit = Some(end),
                 signal = signals.recv() => if let Some(signal) = signal {
@@ -95,7 +109,16 @@ impl Supervisor {
             if let Some(early) = time_limit.take_due_signal() {
                 self.announce_time_limit(early).await;
             }
-            let Some(cause) = self.record.suspend_request() else { continue };
+            let Some(cause) = self.record.suspend_request() else {
+                if checkpoint_at.is_some_and(|at| at <= Instant::now())
+                    && self
+                        .save_periodic(suspender(), usage_with(self.current_usage()), time_limit, signals)
+                        .await
+                {
+                    on_refusal().await;
+                }
+                continue;
+            };
             match (suspender().suspend(&self.program, cause).await, self.loss()) {
                 (_, Some(lost)) => break Some(StopReason::FoundByParent(lost)),
                 (Ok(Suspension { frozen_at, kept }), _) => {
@@ -125,16 +148,42 @@ impl Supervisor {
         Outcome::Ended(self.finish(stop, exit.and_then(Result::ok)).await)
     }
 
+    /// Returns whether the checkpoint has failed.
+    async fn save_periodic(
+        &mut self,
+        suspender: Suspender,
+        usage: HomeUsage,
+        time_limit: &TimeLimit,
+        signals: &mut ParentSignals,
+    ) -> bool {
+        let Some(periodic) = &mut self.periodic else { return false };
+        let (program, losses) = (self.program.clone(), self.losses.clone());
+        let (deadline, (run_ms, _)) = (time_limit.next_event().map(Instant::into_std), time_limit.progress());
+        periodic.save(Occasion { suspender, program, losses, deadline, run_ms, usage }, signals).await
+    }
+
     /// Terminates the tree if there is a reason to stop, and returns the attempt's result.
     async fn finish(&mut self, stop: Option<StopReason>, exit: Option<AttemptEnd>) -> AttemptEnd {
-        if let Some(StopReason::FoundByParent(_)) = stop {
-            tree::ask_to_terminate(&self.program).await;
-        }
+        self.periodic = None;
+        let grace = match stop {
+            // A handler could delete the files that the program needs when it continues from its checkpoint.
+            Some(StopReason::FoundByParent(AttemptEnd::Lost { .. }))
+                if self.record.periodic_checkpoint().is_some() =>
+            {
+                tree::signal_as_root(&self.program, Signal::KILL).await;
+                Duration::ZERO
+            }
+            Some(StopReason::FoundByParent(_)) => {
+                tree::ask_to_terminate(&self.program).await;
+                SIGTERM_GRACE_PERIOD
+            }
+            _ => SIGTERM_GRACE_PERIOD,
+        };
         // A warden that has reported a loss holds the lost process until this file is gone.
         self.losses = None;
         match stop {
             Some(StopReason::FoundByParent(end)) => {
-                tree::kill_after(&self.program, SIGTERM_GRACE_PERIOD).await;
+                tree::kill_after(&self.program, grace).await;
                 return end;
             }
             Some(StopReason::RequestedByAgent) => {
@@ -142,7 +191,7 @@ impl Supervisor {
                     tree::kill_after(&self.program, Duration::ZERO).await;
                     return end;
                 }
-                tree::kill_after(&self.program, SIGTERM_GRACE_PERIOD).await;
+                tree::kill_after(&self.program, grace).await;
                 // A handler that saves its work may exit with 0, which the queue would count as a success.
                 return AttemptEnd::Signal(libc::SIGTERM);
             }
@@ -160,6 +209,11 @@ impl Supervisor {
     /// Returns the usage of the processes that have been reaped so far.
     pub(super) fn usage(&self) -> ReapedUsage {
         *self.usage.borrow()
+    }
+
+    /// Like [`Supervisor::usage`], with the CPU time of the processes that still exist.
+    pub(super) fn current_usage(&self) -> ReapedUsage {
+        self.usage().with_unreaped(&tree::task_processes(&self.program, Instant::now().into_std()))
     }
 
     /// Returns whether the kernel has confirmed that the job's parent has no children, and therefore no descendants.

@@ -3,15 +3,18 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use checkpoint::Progress;
 use checkpoint::caller::HELPER_SUBCOMMAND;
+use checkpoint::code_store::CodeStore;
+use checkpoint::description::CopyPlace;
 use checkpoint::link::Link;
 use checkpoint::save::kept::KeptTree;
-use checkpoint::save::{self, Destination, ExpectedProcess, JobScope, Order, Saves};
+use checkpoint::save::{self, Copies, Destination, ExpectedProcess, JobScope, Order, Saves};
 use cluster::queue::{KeptTask, SuspendCause};
 use machine::pid::LocalPid;
 use machine::runs::FileId;
@@ -21,8 +24,8 @@ use tokio::task::spawn_blocking;
 use super::kept::KeptProcesses;
 use super::renewal::Renewals;
 use crate::launch::Launch;
-use crate::quota::check_checkpoint_size;
-use crate::record::{Keeping, Mark, StartedProcess, TaskRecord};
+use crate::quota::{check_checkpoint_size, checkpoint_room};
+use crate::record::{CheckpointKind, Keeping, Mark, StartedProcess, TaskRecord};
 
 /// Suspends the program of one attempt.
 #[derive(Clone)]
@@ -141,21 +144,7 @@ impl Suspender {
             Ok(prepared) => prepared,
             Err(error) => return Ok(Err(format!("its home cannot save it: {error}"))),
         };
-        let job = JobScope {
-            parent: LocalPid::own(),
-            pipes: self.pipes,
-            memory_limit_bytes: self.launch.setting.memory_limit_bytes(),
-            precedes_reboot: cause == SuspendCause::Drain,
-            omits_input: false,
-            keeps,
-        };
-        let order = Order {
-            program: LocalPid::new(program.pid),
-            expected: Some(ExpectedProcess { start_ticks: program.start_ticks, uid: self.launch.owner.uid }),
-            stops: true,
-            started_unix_ms: Some(self.started_unix_ms),
-            job: Some(job),
-        };
+        let order = self.order(program, keeps, cause == SuspendCause::Drain);
         let mut destination = RecordFile {
             suspender: self,
             file,
@@ -179,8 +168,33 @@ impl Suspender {
         }
     }
 
+    /// Returns the order that saves and stops the program.
+    pub(super) fn order(
+        &self,
+        program: &StartedProcess,
+        keeps: Option<Saves>,
+        precedes_reboot: bool,
+    ) -> Order {
+        let job = JobScope {
+            parent: LocalPid::own(),
+            pipes: self.pipes,
+            memory_limit_bytes: self.launch.setting.memory_limit_bytes(),
+            precedes_reboot,
+            omits_input: false,
+            keeps,
+        };
+        Order {
+            program: LocalPid::new(program.pid),
+            expected: Some(ExpectedProcess { start_ticks: program.start_ticks, uid: self.launch.owner.uid }),
+            stops: true,
+            started_unix_ms: Some(self.started_unix_ms),
+            job: Some(job),
+            copies: Copies { code: Some(CopyPlace::CodeStore), has_outputs: false },
+        }
+    }
+
     /// Returns the link to a new helper, and its pidfd.
-    fn start_helper(&self) -> io::Result<(Link, OwnedFd)> {
+    pub(super) fn start_helper(&self) -> io::Result<(Link, OwnedFd)> {
         let ((link, helpers_end), mut command) = (Link::pair()?, helper_command("suspend", &self.launch));
         // The parent reaps it like any other child.
         let helper = command.stdin(OwnedFd::from(helpers_end)).stdout(Stdio::null()).spawn()?;
@@ -215,7 +229,11 @@ impl Destination for RecordFile<'_> {
     fn reserve(&mut self, bytes: u64) -> io::Result<()> {
         self.frozen_at.get_or_insert_with(Instant::now);
         let Suspender { record, launch, .. } = self.suspender;
-        allocate_within_share(record, launch, &self.file, bytes, 0)
+        allocate_within_share(record, launch, &self.file, bytes)
+    }
+
+    fn open_code_store(&mut self) -> Option<CodeStore> {
+        open_code_store(&self.suspender.record, &self.suspender.launch, CheckpointKind::Suspension)
     }
 
     fn poll(&mut self, _: Option<Progress>) -> io::Result<()> {
@@ -240,17 +258,36 @@ impl Destination for RecordFile<'_> {
     }
 }
 
-/// Allocates `bytes` for a checkpoint, if its user's share has room for those and for `other_bytes` of the same task.
+/// Allocates `bytes` for one of a record's checkpoints, if its user's share has room for them.
 pub(super) fn allocate_within_share(
     record: &TaskRecord,
     launch: &Launch,
     file: &File,
     bytes: u64,
-    other_bytes: u64,
 ) -> io::Result<()> {
+    let other_bytes = checkpoint_bytes(record).saturating_sub(file.metadata()?.blocks() * 512);
     let check = || check_checkpoint_size(record, launch.owner.uid, bytes + other_bytes);
     // Another task may have passed the first check at the same time.
     check().and_then(|()| save::allocate(file, bytes)).and_then(|()| check())
+}
+
+/// Opens the store for the code of a checkpoint whose content is allocated.
+pub(super) fn open_code_store(
+    record: &TaskRecord,
+    launch: &Launch,
+    kind: CheckpointKind,
+) -> Option<CodeStore> {
+    let open = || {
+        let (room_bytes, _) = checkpoint_room(record, launch.owner.uid)?;
+        // A job is better saved without its code than not at all, so the code leaves room for the next.
+        let needed_bytes = checkpoint_bytes(record) * if kind == CheckpointKind::Periodic { 2 } else { 1 };
+        record.open_code_store(kind, launch.owner.uid, room_bytes.saturating_sub(needed_bytes) / 2)
+    };
+    open().inspect_err(|error| tracing::warn!(%error, "cannot store the job's code")).ok()
+}
+
+fn checkpoint_bytes(record: &TaskRecord) -> u64 {
+    record.checkpoint_usage().map_or(0, |(_, bytes)| bytes)
 }
 
 /// Cuts a reason to the length that a record takes.

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use cluster::StorageFormat;
-use cluster::queue::{AttemptEnd, AttemptUsage, Command, KeptTask, Restart, SuspendCause, Suspension, Task};
+use cluster::queue::{AttemptUsage, Command, KeptTask, SuspendCause, Suspension, Task};
 use machine::clock::unix_ms;
 use machine::user_process::PinnedProcess;
+use rustix::process::Signal;
 
 use super::{AttemptReconciler, ReconcileError};
 use crate::parent::WAKE_SIGNAL;
-use crate::record::{Keeping, RecordState, StartedProcess, SuspendedAttempt, TaskRecord};
+use crate::record::{Keeping, PendingRollback, RecordState, StartedProcess, SuspendedAttempt, TaskRecord};
 use crate::step::DesiredState;
 use crate::tree;
 
@@ -22,14 +23,32 @@ pub enum SuspensionReport {
     Refused(String),
     /// The task cannot be restored for this reason, and its job is held.
     Held(String),
-    /// The task cannot be restored for this reason, and its attempt is lost.
-    Lost(String),
+    /// The task was lost, and goes back to its periodic checkpoint.
+    RolledBack(PendingRollback),
+    /// A periodic checkpoint has failed for this reason.
+    NotSaved(String),
 }
 
 impl AttemptReconciler {
     /// Returns the number of this attempt's suspensions that the queue knows of.
     pub(super) fn reported_suspensions(&self) -> u32 {
         self.job.stored_task(self.task.index).map_or(0, Task::suspension_count)
+    }
+
+    pub(super) fn earlier_run_ms(&self) -> u64 {
+        self.job.stored_task(self.task.index).map_or(0, Task::earlier_run_ms)
+    }
+
+    pub(super) async fn report_periodic_failure(
+        &self,
+        report: &mut Option<SuspensionReport>,
+    ) -> Result<(), ReconcileError> {
+        if self.job.spec.options.checkpoint_interval_ms.is_some() && report.is_none() {
+            let failure =
+                self.access_record("read its record", |record| Ok(record.take_unreported_failure())).await?;
+            *report = failure.map(SuspensionReport::NotSaved);
+        }
+        Ok(())
     }
 
     /// Reports that the job's parent has refused to suspend the program, or else asks it to if that is wanted.
@@ -134,25 +153,13 @@ impl AttemptReconciler {
         Ok(())
     }
 
-    /// Reports a suspension. Returns false if it has recorded a loss instead: a job that may be restarted does not wait
-    /// for its owner when it cannot be resumed.
+    /// Reports a suspension.
     pub(super) async fn report_suspension(
         &self,
         state: RecordState,
         report: &mut Option<SuspensionReport>,
-    ) -> Result<bool, ReconcileError> {
-        let RecordState::Suspended(suspended, _) = &state else { return Ok(true) };
-        // A guess, which another user can cause, is no reason to discard the job's work.
-        let restarts = self.job.spec.restart == Restart::Always && suspended.guesses_receipt.is_none();
-        if let Some(error) = suspended.resume_error.as_ref().filter(|_| restarts) {
-            tracing::warn!("job {} cannot be resumed: {error}", self.task);
-            // Other users can read this, and the error may name the owner's files.
-            let end = AttemptEnd::Lost { reason: "it could not be resumed from its checkpoint".into() };
-            let lost = SuspensionReport::Lost(error.clone());
-            self.record_end(state, end).await?;
-            *report = Some(lost);
-            return Ok(false);
-        }
+    ) -> Result<(), ReconcileError> {
+        let RecordState::Suspended(suspended, _) = &state else { return Ok(()) };
         let mut kept = suspended.kept.clone();
         if let Some(reason) = self.job.spec.obstacle_to_saving() {
             kept.unsaved_reason = Some(reason.into());
@@ -170,10 +177,11 @@ impl AttemptReconciler {
             usage: AttemptUsage { gain_basis: None, ..suspended.usage.added_to(self.sampled_usage.clone()) },
             kept: kept.clone(),
         });
-        let outcome = suspended
-            .resume_error
-            .clone()
-            .map_or(SuspensionReport::Suspended(suspended.cause, kept), SuspensionReport::Held);
+        let outcome = match (suspended.resume_error.clone(), suspended.rollback.clone()) {
+            (Some(reason), _) => SuspensionReport::Held(reason),
+            (None, Some(rollback)) => SuspensionReport::RolledBack(rollback),
+            (None, None) => SuspensionReport::Suspended(suspended.cause, kept),
+        };
         drop(state);
         if self
             .propose_update(Command::Suspended { task: self.task, attempt: self.attempt, suspension })
@@ -181,7 +189,7 @@ impl AttemptReconciler {
         {
             *report = Some(outcome);
         }
-        Ok(true)
+        Ok(())
     }
 }
 
@@ -202,3 +210,10 @@ pub fn wake_parent(started: &StartedProcess) {
 /// Number of one user's suspended tasks at a home from which further ones are killed once they are saved. Each frozen one
 /// holds a few MiB that no reservation covers.
 const FROZEN_TASKS_PER_USER_MAX: usize = 256;
+
+/// Tells a job's parent that the machine shuts down, so that it terminates the program and records a loss.
+pub fn terminate_for_shutdown(started: &StartedProcess) {
+    if let Err(error) = tree::signal_parent(started, Signal::TERM) {
+        tracing::warn!(%error, "cannot signal the parent of process {}", started.pid);
+    }
+}

@@ -6,13 +6,15 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown, symlink};
 use std::path::PathBuf;
 
 use cluster::queue::{AttemptEnd, KeptTask, SuspendCause, UnusableCheckpoint};
+use itertools::Itertools;
 use machine::clock::unix_ms;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    FinalStatus, LAUNCH_FILE, RecordLock, STARTED_PROCESS_FILE, StartedProcess, TEMP_EXTENSION, TaskRecord,
+    CheckpointKind, FinalStatus, LAUNCH_FILE, PendingRollback, RecordLock, STARTED_PROCESS_FILE,
+    StartedProcess, TEMP_EXTENSION, TaskRecord,
 };
 use crate::if_exists;
 use crate::usage::HomeUsage;
@@ -40,6 +42,9 @@ pub struct SuspendedAttempt {
     /// What only its frozen processes have.
     #[serde(default)]
     pub kept: KeptTask,
+    /// Set if it was lost, and its checkpoint is the periodic one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollback: Option<PendingRollback>,
 }
 
 /// Which suspensions keep the processes. Agents up to release 0.3.0 ask for none, and the processes are then killed.
@@ -101,7 +106,7 @@ impl TaskRecord {
     /// Removes the checkpoint of an attempt that the queue has ended, unless a parent does that.
     pub fn remove_unused_checkpoint(&self) {
         if self.checkpoint_usage().is_some() && self.has_no_process() {
-            self.remove_checkpoint();
+            self.remove_all_checkpoints();
         }
     }
 
@@ -165,11 +170,15 @@ impl TaskRecord {
     }
 
     fn create_locked(&self, name: &str, uid: u32) -> io::Result<File> {
+        let file = self.create_owned(name, uid)?;
+        flock(&file, FlockOperation::LockExclusive)?;
+        Ok(file)
+    }
+
+    pub(super) fn create_owned(&self, name: &str, uid: u32) -> io::Result<File> {
         let file =
             File::options().read(true).write(true).create_new(true).mode(0o600).open(self.dir.join(name))?;
-        flock(&file, FlockOperation::LockExclusive)?;
-        fchown(&file, Some(uid), None)?;
-        Ok(file)
+        fchown(&file, Some(uid), None).map(|()| file)
     }
 
     /// Creates the file that is to replace the checkpoint of kept processes.
@@ -222,11 +231,32 @@ impl TaskRecord {
         self.dir.join(CHECKPOINT_FILE)
     }
 
-    /// Returns the user of the checkpoint and the space that it takes, if there is one.
+    fn checkpoint_files(&self) -> impl Iterator<Item = fs::Metadata> {
+        let paths = [self.checkpoint_path(), self.dir.join(NEXT_CHECKPOINT_FILE)].into_iter();
+        paths.chain(self.periodic_paths()).flat_map(fs::metadata).unique_by(MetadataExt::ino)
+    }
+
+    /// Returns the user of the checkpoints and the space that they take without their code, if there is one.
     pub(crate) fn checkpoint_usage(&self) -> Option<(u32, u64)> {
-        let file = fs::metadata(self.checkpoint_path()).ok()?;
-        let next_blocks = fs::metadata(self.dir.join(NEXT_CHECKPOINT_FILE)).map_or(0, |next| next.blocks());
-        Some((file.uid(), (file.blocks() + next_blocks + self.update_blocks()) * 512))
+        let files = self.checkpoint_files().map(|file| (file.uid(), file.blocks()));
+        let (uid, blocks) = files.reduce(|(uid, sum), (_, blocks)| (uid, sum + blocks))?;
+        Some((uid, (blocks + self.update_blocks()) * 512))
+    }
+
+    /// Returns a number that grows while a checkpoint is being written.
+    #[must_use]
+    pub fn written_checkpoint_bytes(&self) -> u64 {
+        self.checkpoint_files().map(|file| file.len()).sum()
+    }
+
+    /// Removes the periodic checkpoint too.
+    pub(crate) fn remove_all_checkpoints(&self) {
+        if self.checkpoint_usage().is_some() {
+            self.remove_checkpoint();
+            if let Err(error) = self.remove_periodic_files() {
+                tracing::warn!(%error, "{}: cannot remove the periodic checkpoint", self.dir.display());
+            }
+        }
     }
 
     pub(crate) fn remove_checkpoint(&self) {
@@ -247,10 +277,11 @@ impl TaskRecord {
     /// Records, durably, that the program cannot run before it is resumed.
     pub(crate) fn write_suspended(&self, _lock: &RecordLock, suspended: &SuspendedAttempt) -> io::Result<()> {
         self.remove_if_exists(REQUEST_FILE)?;
-        let new = self.write_temporary(SUSPENDED_FILE, suspended)?;
-        File::open(&new)?.sync_all()?;
-        fs::rename(new, self.dir.join(SUSPENDED_FILE))?;
-        self.sync_file(SUSPENDED_FILE)
+        self.write_json_durably(SUSPENDED_FILE, suspended)
+    }
+
+    pub(super) fn remove_suspended(&self) -> io::Result<()> {
+        self.remove_if_exists(SUSPENDED_FILE)
     }
 
     /// Records, durably, that the checkpoint must never be restored again.
@@ -269,7 +300,7 @@ impl TaskRecord {
     fn remove_checkpoint_files(&self) -> io::Result<()> {
         let names = [CHECKPOINT_FILE, NEXT_CHECKPOINT_FILE, UNUSABLE_FILE, RENEW_FILE];
         names.into_iter().try_for_each(|name| self.remove_if_exists(name))?;
-        self.remove_updates()
+        self.remove_updates().and(self.remove_code(CheckpointKind::Suspension))
     }
 
     pub(super) fn remove_if_exists(&self, name: &str) -> io::Result<()> {
@@ -304,6 +335,7 @@ impl TaskRecord {
             dropped_bytes: 0,
             usage: HomeUsage::ending_now(0, Default::default()),
             kept: KeptTask::default(),
+            rollback: None,
         };
         record.write_json(SUSPENDED_FILE, &suspended).unwrap();
         record

@@ -194,6 +194,7 @@ fn a_record_is_suspended_only_until_its_program_may_run_again() {
         .unwrap();
     let usage = HomeUsage { started_unix_ms: 1, ended_unix_ms: 2, cpu_ms: 0, peak_memory_bytes: 0 };
     let suspended = SuspendedAttempt {
+        rollback: None,
         kept: cluster::queue::KeptTask::default(),
         number: 2,
         cause,

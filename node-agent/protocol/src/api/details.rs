@@ -178,6 +178,9 @@ pub struct RequestDetails {
     pub is_interactive: bool,
     /// Whether it is suspended for jobs of higher priority.
     pub is_preemptible: bool,
+    /// The time between its periodic checkpoints.
+    #[serde(default, with = "transport::wire::added")]
+    pub checkpoint_interval_ms: Option<u64>,
 }
 
 /// The capacity of the cluster, as the scheduler of one node sees it.

@@ -44,6 +44,7 @@ impl Request {
             Request::Move(_)
             | Request::MoveAlone(_)
             | Request::Why { .. }
+            | Request::Outlook(_)
             | Request::Pin { .. }
             | Request::Signal { .. }
             | Request::PrivateDetails => true,

@@ -20,9 +20,9 @@ use machine::procfs::{self, MapLine, real_uid};
 use machine::sys::{Errno, lease, signal};
 use migration::pinned::PinnedFile;
 use migration::travel::layout::is_jvm_perf_data;
+use migration::travel::name_caches::NssCache;
 use migration::travel::shared;
 
-use super::name_caches::NssCache;
 use crate::deputy::descriptors::is_open_for_writing;
 use leased::{LeasedFiles, Protection};
 use polled::PolledFiles;

@@ -2,6 +2,7 @@
 
 use cluster::queue::{Job, Task, TaskId, TaskState};
 use itertools::Itertools;
+use jobs::reconcile::ReconcileError;
 use machine::clock::unix_ms;
 use machine::reason::{Reason, ReasonCode};
 use machine::units::format_mib;
@@ -79,7 +80,10 @@ impl JobRowBuilder<'_> {
         };
         let mut local =
             self.jobs.local_tasks.range(task_range(job, task_index)).filter(|(id, _)| is_here(id));
-        let obstacle = local.find_map(|(_, local)| local.reconcile_error.as_ref()).map(ToString::to_string);
+        let obstacle = local.find_map(|(_, local)| local.reconcile_error.as_ref()).map(|error| match error {
+            ReconcileError::LatePath(path) if may_read_command => format!("{error}: {path}"),
+            _ => error.to_string(),
+        });
         if let Some(home) = task.and_then(|task| task.state.node()) {
             let unreachable = self
                 .is_silent(home)

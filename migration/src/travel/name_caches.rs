@@ -1,15 +1,17 @@
 //! The cache files of SSSD and nscd, which a program maps when it looks up a user, a group or a host.
 //!
-//! Their daemon writes them all the time, so a copy at a guest would be stale. But the client libraries fall back to
+//! Their daemon writes them all the time, so a copy at a guest or in a checkpoint would be stale. But the client libraries fall back to
 //! the daemon's socket when `mmap` fails or the header says that the cache is not usable. So away from home `mmap` of a
-//! cache fails, and an existing mapping shows such a header. The file itself never changes.
+//! cache fails, and an existing mapping shows such a header, as a restored one does. The file itself never changes.
 
 use std::path::Path;
 
 /// The daemon that owns a memory-mapped cache of name service (NSS) lookups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NssCache {
+pub enum NssCache {
+    /// The System Security Services Daemon.
     Sssd,
+    /// The C library's name service cache daemon.
     Nscd,
 }
 
@@ -27,7 +29,8 @@ const CACHE_DIRECTORIES: [(&str, NssCache); 6] = [
 impl NssCache {
     /// Returns the kind of cache at this path, if it is one. A user who gives another file such a path affects only
     /// their own program.
-    pub(super) fn from_path(path: &str) -> Option<NssCache> {
+    #[must_use]
+    pub fn from_path(path: &str) -> Option<NssCache> {
         let parent = Path::new(path).parent()?;
         let (_, kind) = CACHE_DIRECTORIES.iter().find(|(directory, _)| parent == Path::new(directory))?;
         Some(*kind)
@@ -35,7 +38,7 @@ impl NssCache {
 
     /// Changes a copy of the cache file's first page, so that the program's lookups treat the cache as unusable. The
     /// rest is left unchanged, for any lookup in progress.
-    pub(super) fn mark_header_unusable(self, header: &mut [u8]) {
+    pub fn mark_header_unusable(self, header: &mut [u8]) {
         let (offset, bytes): (usize, &[u8]) = match self {
             // `status` of `struct sss_mc_header` is SSS_MC_HEADER_RECYCLED.
             NssCache::Sssd => (12, &[2, 0, 0, 0]),
