@@ -29,6 +29,7 @@ mod freezes;
 mod helper;
 mod jobs;
 mod link;
+mod long_jobs;
 mod lua;
 mod peers;
 mod ports;
@@ -88,7 +89,7 @@ fn measure(args: &[String]) -> Result<()> {
     }
     for (name, section) in SECTIONS {
         let is_default = named.is_empty()
-            && !["workers", "scale", "pools", "slurm", "checkpoints", "suspensions"]
+            && !["workers", "scale", "pools", "slurm", "checkpoints", "suspensions", "long-jobs"]
                 .iter()
                 .any(|word| selects(word, name));
         if is_default || named.iter().any(|word| selects(word, name)) {
@@ -150,7 +151,7 @@ fn load_averages() -> String {
 
 type Measure = fn(&Bench) -> Result<Section>;
 
-const SECTIONS: [(&str, Measure); 34] = [
+const SECTIONS: [(&str, Measure); 35] = [
     ("computing", computing::section),
     ("calls", calls::section),
     ("spawn", spawn::section),
@@ -167,6 +168,7 @@ const SECTIONS: [(&str, Measure); 34] = [
     ("recovery", recovery::section),
     ("checkpoints", checkpoints::section),
     ("suspensions", suspensions::section),
+    ("long-jobs", long_jobs::section),
     ("jobs", jobs::section),
     ("tasks", tasks::in_memory),
     ("ports", ports::section),

@@ -7,6 +7,7 @@ mod logout;
 mod nfs;
 mod node;
 mod package;
+mod patch_day;
 mod reboot;
 mod round_trip;
 mod systemd;
@@ -62,6 +63,14 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
         Backend::Machines(Machine { has_nfs: true, ..Machine::with_kernel(Kernel::Linux612) }),
         "nfs_at_home_keeps_close_to_open_consistency",
         nfs::close_to_open,
+    );
+    let site =
+        Machine { has_systemd: true, has_nfs: true, memory_gib: 3, ..Machine::with_kernel(Kernel::Linux612) };
+    let tests = tests.on_if_installed(
+        &["exportfs", "automount", "nscd", "Rscript", "python:h5py"],
+        Backend::Machines(site),
+        "long_jobs_survive_an_ordinary_lab",
+        patch_day::long_jobs_survive,
     );
     let with_systemd =
         Backend::Machines(Machine { has_systemd: true, ..Machine::with_kernel(Kernel::Linux61) });

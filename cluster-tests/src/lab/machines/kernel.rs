@@ -66,4 +66,5 @@ fn script(name: &str) -> Command {
 /// Kernel modules that a machine needs for its disk, its network and nested nodes.
 const MODULES: [&str; 5] = ["virtio_pci", "virtiofs", "virtio_net", "bridge", "veth"];
 
-const NFS_MODULES: [&str; 2] = ["nfsd", "nfsv4"];
+/// The last two serve automounted homes, and a `/usr` in which packages can be installed.
+const NFS_MODULES: [&str; 4] = ["nfsd", "nfsv4", "autofs4", "overlay"];

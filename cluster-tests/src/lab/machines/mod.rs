@@ -36,13 +36,22 @@ pub struct Machine {
     pub has_systemd: bool,
     /// Whether the kernel's NFS client and server are loaded.
     pub has_nfs: bool,
+    /// Its memory, which also holds its files. The host allocates it on demand.
+    pub memory_gib: u8,
 }
 
 impl Machine {
     /// Returns a machine with this kernel, a Haswell CPU and a vDSO.
     #[must_use]
     pub fn with_kernel(kernel: Kernel) -> Machine {
-        Machine { kernel, cpu: CpuModel::Haswell, has_vdso: true, has_systemd: false, has_nfs: false }
+        Machine {
+            kernel,
+            cpu: CpuModel::Haswell,
+            has_vdso: true,
+            has_systemd: false,
+            has_nfs: false,
+            memory_gib: 1,
+        }
     }
 }
 
@@ -122,7 +131,7 @@ impl EmulatedMachine {
             ("KERNEL", kernel.join("vmlinuz").display().to_string()),
             ("KERNEL_LINE", kernel_line),
             ("PROCESSOR", machine.cpu.name().to_owned()),
-            ("MEMORY", MEMORY.to_owned()),
+            ("MEMORY", format!("{}G", machine.memory_gib)),
             ("HARDWARE_ADDRESS", format!("52:54:00:00:00:{:02x}", spec.address.ip.octets()[3])),
         ];
         let console = directory.join("console");
@@ -185,9 +194,6 @@ pub const UNITS: &str = "/etc/lab-units";
 
 /// TCP port on which machines accept exec requests.
 const PORT: u16 = 7000;
-
-/// Memory size of one machine; the host allocates it on demand.
-const MEMORY: &str = "1G";
 
 /// Generous, because an emulated CPU has a tenth of the host's speed and may share a core with others.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
