@@ -72,7 +72,12 @@ fn a_removed_object_needs_consent(shell: &Shell<'_>) {
         shell.pid(name);
         stop(shell, running, name);
         shell.run(&format!("ipcrm {flag} {}", shell.read("id").trim()));
-        assert_fails(shell, &format!("homing restore {name}"), 125, &format!("sysvipc/{name} (a System V"));
+        assert_fails(
+            shell,
+            &format!("homing restore {name}"),
+            125,
+            &format!("sysvipc/{name} (it lacks a System V"),
+        );
     }
     shell.stop();
     shell.run("homing restore --ignore-missing msg");

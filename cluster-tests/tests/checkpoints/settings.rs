@@ -139,7 +139,10 @@ fn a_signal_ends_a_partial_write(shell: &Shell<'_>) {
     shell.write("writer.py", &format!("{thread}\n{script}"));
     shell.run("rm writer.pid");
     let away = shell.start("homing run -- python3 writer.py");
-    shell.migrate(wait_until_blocked(), "n2");
+    let pid = wait_until_blocked();
+    shell.migrate(pid, "n2");
+    // A signal that comes before the rest of the write has reached home does not end it.
+    wait_until(shell.lab, "the deputy's write", || proc_file(shell.lab, pid, "wchan").contains("pipe_write"));
     assert_eq!(interrupt(away), native);
 }
 

@@ -65,9 +65,9 @@ pub(crate) fn an_orderly_reboot_of_its_home_loses_or_restarts_a_job(backend: Bac
 /// The parents get no signal here, as if theirs were the last.
 pub(crate) fn a_job_that_a_shutdown_interrupts_is_never_done(backend: Backend) {
     let session = UserSession::new(backend, 1);
-    let jobs = start_quitters(&session, ["finished", "at-once", "later", "spared"]);
+    let jobs = start_quitters(&session, ["finished", "at-once", "by-the-agent"]);
     let dependents = jobs.each_ref().map(|(job, _)| session.submit(&format!("--cpus 0 --after {job} true")));
-    let [finished, at_once, later, spared] = &jobs;
+    let [finished, at_once, _] = &jobs;
     let node = session.node();
     node.run(&["kill", &finished.1]).unwrap();
     assert_eq!(session.wait(&dependents[0]), 0);
@@ -75,16 +75,14 @@ pub(crate) fn a_job_that_a_shutdown_interrupts_is_never_done(backend: Backend) {
     let agent = node.run(&["pgrep", "-of", " agent "]).unwrap().text();
     node.run(&["sh", "-c", &format!("kill -PWR {agent}; kill {}", at_once.1)]).unwrap();
     wait_for("the agent to exit", || node.run(&["kill", "-0", &agent]).is_err());
-    node.run(&["kill", &later.1]).unwrap();
-    let status = format!("/var/lib/homing/jobs/{}_0.0/status", later.0);
-    wait_for("the status", || node.read_file(&status).is_ok());
     // The machine has stayed up after all.
     node.start_agent().unwrap();
-    session.wait_for_state(&spared.0, "running");
-    node.run(&["kill", &spared.1]).unwrap();
+    let [(spared, pid)] = start_quitters(&session, ["spared"]);
+    node.run(&["kill", &pid]).unwrap();
 
-    assert_eq!(jobs.each_ref().map(|(job, _)| session.wait(job)), [0, 75, 75, 0]);
-    assert_eq!(dependents.each_ref().map(|job| session.wait(job)), [0, 143, 143, 0]);
+    assert_eq!(jobs.each_ref().map(|(job, _)| session.wait(job)), [0, 75, 75]);
+    assert_eq!(dependents.each_ref().map(|job| session.wait(job)), [0, 143, 143]);
+    assert_eq!(session.wait(&spared), 0);
 }
 
 /// The agent gets no warning. BusyBox and runit signal all processes in one call; SysVinit and OpenRC stop them meanwhile.
