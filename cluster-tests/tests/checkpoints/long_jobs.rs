@@ -1,4 +1,4 @@
-//! What a job that runs for a week meets: upgrades, name services, late mounts, shutdowns, lost guests and power cuts.
+//! Long jobs through upgrades, name services, late mounts, shutdowns, lost guests and power cuts.
 //! `machines::patch_day` has all of it in one story, with the real services.
 
 use cluster_tests::lab::{Lab, RunningProgram, User, kill};

@@ -33,7 +33,7 @@ pub(crate) enum Store {
     File(File),
     /// A file that is read through a process's memory, where it is mapped at this address.
     Mapping(File, u64),
-    /// It takes any write, and keeps nothing.
+    /// A sink that discards all writes.
     Ignored,
 }
 

@@ -48,7 +48,7 @@ impl Deadline {
 
     fn on_progress(&mut self, now: Instant) {
         let earlier = self.at();
-        // The service manager is told at most once a second.
+        // This limits the notifications of the service manager to one a second.
         if now >= self.progress_at + Duration::from_secs(1) {
             self.progress_at = now;
         }

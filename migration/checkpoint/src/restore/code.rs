@@ -11,12 +11,12 @@ use crate::content::Stores;
 use crate::description::{AreaOwner, CopyPlace, Description, FileKind};
 use crate::file::CheckpointFile;
 
-/// What a restore does about code whose whole directory is missing.
+/// The policy for code whose whole directory is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MissingCode {
-    /// It uses the copy.
+    /// Use the copy.
     Replace,
-    /// It fails, because the directory may yet be mounted, and the program will load more from it.
+    /// Refuse the restore, because the directory may yet be mounted, and the program will load more from it.
     Refuse,
 }
 

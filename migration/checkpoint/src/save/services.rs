@@ -12,9 +12,9 @@ use super::descriptors::Opened;
 /// The kind of daemon behind a Unix socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Service {
-    /// It answers lookups. A client that finds its connection closed makes a new one.
+    /// A name service. A client that finds its connection closed makes a new one.
     Names,
-    /// It only receives. systemd keeps these connections through a restart, so a restore connects again.
+    /// A log, which only receives. systemd keeps these connections through a restart, so a restore connects again.
     Log,
 }
 

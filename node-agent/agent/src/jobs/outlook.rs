@@ -19,7 +19,7 @@ use crate::access::Caller;
 use crate::access::private::Owner;
 use crate::warden_client::fetch_status;
 
-/// What the event loop knows of a running task.
+/// The event loop's snapshot of a running task.
 struct RunningTask {
     record: TaskRecord,
     obstacle: Option<&'static str>,
