@@ -58,12 +58,20 @@ pub fn is_known_unwritten(file: BorrowedFd<'_>) -> bool {
     with_opens_delayed(file, || probe(file)) == Some(Ok(false))
 }
 
-fn take_without_sigio(file: BorrowedFd<'_>) -> Result<(), Errno> {
+/// Takes a write lease, which ends when the file is closed. The caller need not handle SIGIO.
+///
+/// # Errors
+/// EAGAIN if the file has another open file description; others as for [`has_writers`].
+pub fn take_write_lease(file: BorrowedFd<'_>) -> Result<(), Errno> {
+    take_without_sigio(file, libc::F_WRLCK)
+}
+
+fn take_without_sigio(file: BorrowedFd<'_>, kind: i32) -> Result<(), Errno> {
     // SIGURG is ignored by default, so a process that breaks the lease does not kill this one.
     // SAFETY: the command takes an integer and no pointer.
     let set_signal = |signal: i32| check(unsafe { libc::fcntl(file.as_raw_fd(), F_SETSIG, signal) });
     set_signal(libc::SIGURG)?;
-    let taken = take_read_lease(file);
+    let taken = set_lease(file, kind);
     // Releasing a lease restores the default signal.
     if taken.is_err() {
         set_signal(0)?;
@@ -72,7 +80,7 @@ fn take_without_sigio(file: BorrowedFd<'_>) -> Result<(), Errno> {
 }
 
 fn probe(file: BorrowedFd<'_>) -> Result<bool, Errno> {
-    match take_without_sigio(file).map(|()| release(file)) {
+    match take_without_sigio(file, libc::F_RDLCK).map(|()| release(file)) {
         Ok(()) => Ok(false),
         Err(Errno(libc::EAGAIN)) => Ok(true),
         Err(errno) => Err(errno),

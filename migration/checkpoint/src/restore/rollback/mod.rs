@@ -1,0 +1,294 @@
+//! Takes the open outputs of a tree that has run on back to the instant of its checkpoint.
+//!
+//! Nothing records who has written to a file since then. So whatever is taken out of one is kept in a file beside it.
+
+mod exclusion;
+
+use std::collections::HashMap;
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File, Metadata, Permissions};
+use std::io::{self, Seek, SeekFrom};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use itertools::Itertools;
+use machine::user_files;
+use rustix::fs::{Mode, OFlags};
+
+use super::files::{FileState, file_error};
+use super::{RestoreError, fill, locks};
+use crate::content::{Store, Stores};
+use crate::description::{
+    AreaOwner, Description, FileKind, Fingerprint, Object, OpenFile, SavedFile, Writes,
+};
+use crate::file::CheckpointFile;
+use crate::ownership::is_own;
+
+/// A request to take a tree's outputs back.
+#[derive(derive_more::Debug)]
+pub struct Rollback<'a> {
+    /// Returns whether other programs probably use an output too.
+    #[debug(skip)]
+    pub is_shared: &'a dyn Fn(&Path) -> bool,
+    /// A time after which the tree has not written.
+    pub ended_at: SystemTime,
+    /// Whether the user has agreed to take back the outputs that may hold another program's work.
+    pub is_agreed: bool,
+}
+
+/// An output that differs from the saved one.
+#[derive(Clone, Copy)]
+struct Output<'a> {
+    index: usize,
+    saved: &'a SavedFile,
+    fingerprint: Fingerprint,
+    /// Whether only the bytes at its end are new.
+    has_grown: bool,
+}
+
+/// What has happened to a tree's files since its checkpoint.
+struct Changes<'a> {
+    outputs: Vec<Output<'a>>,
+    journals: Vec<PathBuf>,
+    /// The indices of the [logs](is_log) that have been rotated or rewritten.
+    logs: Vec<usize>,
+}
+
+impl Rollback<'_> {
+    /// Changes the outputs that it can, and returns the extension of the files that have what it has taken out, if any.
+    /// [`Restorer::new`](super::Restorer::new) reports the other outputs.
+    ///
+    /// # Errors
+    /// Fails before any change if the checkpoint is damaged, or another program may have used an output. It can be repeated
+    /// after any error.
+    pub fn apply(&self, checkpoint: &mut CheckpointFile) -> Result<Option<String>, RestoreError> {
+        let tree = &checkpoint.description;
+        if let Some(missing) = tree.directories().find(|directory| !directory.exists()) {
+            return Err(file_error("enter", missing)(io::ErrorKind::NotFound.into()));
+        }
+        for (index, SavedFile { path, .. }) in
+            tree.files.iter().enumerate().filter(|(_, file)| file.is_output())
+        {
+            // A power cut may have interrupted an earlier try.
+            exclusion::put_back(path.as_path(), &parked_path(tree, index))
+                .map_err(file_error("take back", path.as_path()))?;
+        }
+        let changes = self.find_changes(tree);
+        let doubts = self.doubts(tree, &changes);
+        if !doubts.is_empty() && !self.is_agreed {
+            return Err(RestoreError::SharedOutputs(doubts));
+        }
+        locks::check_uncontested(tree)?;
+        checkpoint.verify(|_| {})?;
+        let extension = changes.take_back(checkpoint)?;
+        // Such a file is opened whatever it has.
+        changes
+            .logs
+            .into_iter()
+            .for_each(|index| checkpoint.description.files[index].kind = FileKind::Special);
+        Ok(extension)
+    }
+
+    fn find_changes<'a>(&self, tree: &'a Description) -> Changes<'a> {
+        let (mut outputs, mut logs) = (Vec::new(), Vec::new());
+        for (index, saved) in tree.files.iter().enumerate() {
+            let FileKind::Regular { writes, .. } = saved.kind else { continue };
+            if writes != Writes::Never {
+                let state = tree.state_of(saved);
+                logs.extend((matches!(state, FileState::Changed) && is_log(tree, index)).then_some(index));
+                outputs.extend(self.select(index, saved, state));
+            }
+        }
+        Changes { outputs, journals: later_journals(tree), logs }
+    }
+
+    fn doubts(&self, tree: &Description, changes: &Changes<'_>) -> Vec<String> {
+        let outputs = changes.outputs.iter().filter_map(|output| self.doubt(output));
+        let journals = changes.journals.iter().map(|path| format!("{} is newer than it", path.display()));
+        let rewritten = |index: &usize| {
+            format!("{} has been rotated or rewritten, and would stay so", tree.files[*index].path)
+        };
+        outputs.chain(journals).chain(changes.logs.iter().map(rewritten)).collect()
+    }
+
+    fn select<'a>(&self, index: usize, saved: &'a SavedFile, state: FileState) -> Option<Output<'a>> {
+        let FileKind::Regular { fingerprint, writes } = saved.kind else { return None };
+        let (path, found) = (saved.path.as_path(), saved.path.as_path().symlink_metadata());
+        let is_shared = || {
+            saved.has_other_writer || (self.is_shared)(path) || found.as_ref().is_ok_and(is_open_to_others)
+        };
+        let is_in_place =
+            || path.parent().is_some_and(|parent| parent.canonicalize().is_ok_and(|real| real == parent));
+        if writes == Writes::Appended && is_shared() || !is_in_place() {
+            return None;
+        }
+        let is_link = found.as_ref().is_ok_and(Metadata::is_symlink);
+        let has_grown = match state {
+            _ if is_link => false,
+            FileState::Grown(_) => writes <= Writes::AtEnd,
+            FileState::Changed => false,
+            FileState::Unreadable(error) if error.kind() == io::ErrorKind::NotFound => false,
+            FileState::Unchanged | FileState::Replaced(_) | FileState::Unreadable(_) => return None,
+        };
+        (has_grown || saved.copy.is_some()).then_some(Output { index, saved, fingerprint, has_grown })
+    }
+
+    /// Returns why the change of an output may not be the tree's.
+    fn doubt(&self, Output { saved: SavedFile { path, .. }, .. }: &Output<'_>) -> Option<String> {
+        let found = path.as_path().symlink_metadata().ok()?;
+        let why = match () {
+            () if found.modified().is_ok_and(|at| at > self.ended_at + CLOCK_MARGIN) => {
+                "has changed since the job was lost"
+            }
+            () if !is_own(&found) => "belongs to another user",
+            () if (self.is_shared)(path.as_path()) => "may be shared with other tasks",
+            () if locks::database_of(path.as_path()).is_some() => {
+                "is a database that others may have changed"
+            }
+            () => return None,
+        };
+        Some(format!("{path} {why}"))
+    }
+}
+
+impl Changes<'_> {
+    /// Returns the extension of the files that have what it has taken out, if any.
+    fn take_back(&self, checkpoint: &CheckpointFile) -> Result<Option<String>, RestoreError> {
+        let (tree, mut stores, mut opened) = (&checkpoint.description, Stores::default(), Vec::new());
+        let extension = format!("cut-{}", machine::clock::unix_ms());
+        let outputs = self.outputs.iter().map(|output| output.saved.path.as_path());
+        let changed = outputs.chain(self.journals.iter().map(PathBuf::as_path));
+        let asides: HashMap<&Path, PathBuf> =
+            changed.map(|path| (path, aside_path(path, &extension))).collect();
+        // A journal is useless without its database.
+        for database in asides.keys().filter_map(|path| locks::database_of(path)).unique() {
+            if !asides.contains_key(database) {
+                let aside = aside_path(database, &extension);
+                let copied = File::open(database).and_then(|file| copy_aside(file, &aside, PRIVATE_MODE));
+                copied.map_err(file_error("create", &aside))?;
+            }
+        }
+        for journal in &self.journals {
+            fs::rename(journal, &asides[journal.as_path()]).map_err(file_error("rename", journal))?;
+        }
+        tree.areas.iter().for_each(|area| stores.insert(area.owner, Store::Ignored));
+        for output in &self.outputs {
+            let path = output.saved.path.as_path();
+            let file = output.cut(tree, &asides[path]).map_err(file_error("take back", path))?;
+            if !output.has_grown {
+                stores.insert(AreaOwner::File(output.index), Store::File(file.try_clone()?));
+            }
+            opened.push((file, output.fingerprint));
+        }
+        fill(checkpoint, &stores, &mut |_| {})?;
+        for (file, Fingerprint { modified: (seconds, nanoseconds), .. }) in opened {
+            let since_epoch = Duration::from_secs(seconds.unsigned_abs())
+                + Duration::from_nanos(nanoseconds.unsigned_abs());
+            // Only the owner may set the time, and only a large file is compared by it.
+            let _ = file.set_modified(UNIX_EPOCH + since_epoch);
+            file.sync_all()?;
+        }
+        Ok(asides.values().any(|aside| aside.symlink_metadata().is_ok()).then_some(extension))
+    }
+}
+
+impl Output<'_> {
+    /// Opens or creates the output with its saved size, once the file `aside` has what that removes.
+    fn cut(&self, tree: &Description, aside: &Path) -> io::Result<File> {
+        let (path, size) = (self.saved.path.as_path(), self.fingerprint.size);
+        let mode = tree.owners.get(&self.saved.path).map_or(PRIVATE_MODE, |owner| owner.mode & 0o777);
+        let is_only_output = |found: &Metadata| {
+            found.is_file() && (found.nlink() == 1 || tree.inodes.get(self.index) == Some(&found.ino()))
+        };
+        let resize = |file: &File| {
+            if !self.has_grown {
+                // The copy omits the file's holes.
+                file.set_len(0)?;
+            }
+            file.set_len(size)
+        };
+        let create_sized = || create(path, mode).and_then(|file| file.set_len(size).map(|()| file));
+        match path.symlink_metadata() {
+            Ok(found) if self.has_grown || is_only_output(&found) => {
+                let found = tree.pin(path, true).map_err(|state| io::Error::other(state.describe(path)))?;
+                let mut rest = found.reopen(OFlags::RDONLY | OFlags::NONBLOCK)?;
+                rest.seek(SeekFrom::Start(if self.has_grown { size } else { 0 }))?;
+                copy_aside(rest, aside, mode).map_err(|error| {
+                    io::Error::other(format!("cannot keep its later content in {}: {error}", aside.display()))
+                })?;
+                exclusion::change_alone(&found, (path, &parked_path(tree, self.index)), resize)
+            }
+            // A link leads to a file that must keep its content.
+            Ok(_) => fs::rename(path, aside).and_then(|()| create_sized()),
+            Err(_) => create_sized(),
+        }
+    }
+}
+
+/// Returns the name that an output can have for a moment. It is the same in each try.
+fn parked_path(tree: &Description, index: usize) -> PathBuf {
+    let name = format!(".homing-cut-{}-{}-{index}", tree.origin.unix_ms, tree.processes[0].pid());
+    tree.files[index].path.as_path().with_file_name(name)
+}
+
+fn is_open_to_others(file: &Metadata) -> bool {
+    !is_own(file) || file.mode() & libc::S_IWOTH != 0
+}
+
+/// Returns the journals that SQLite has created since the checkpoint. It would apply their pages to the older database.
+fn later_journals(tree: &Description) -> Vec<PathBuf> {
+    let outputs = tree.files.iter().filter(|file| file.is_output()).map(|file| file.path.as_path());
+    let databases = outputs.filter(|path| locks::database_of(path) == Some(path));
+    let journals = databases.flat_map(|path| {
+        locks::DATABASE_SUFFIXES
+            .map(|suffix| PathBuf::from(OsString::from_iter([path.as_os_str(), suffix.as_ref()])))
+    });
+    let is_saved = |path: &PathBuf| tree.files.iter().any(|file| file.path.as_path() == path);
+    journals.filter(|path| !is_saved(path) && path.metadata().is_ok_and(|found| found.len() > 0)).collect()
+}
+
+/// Returns whether the tree only appends to a file, and cannot read it. It could go on with any other content.
+fn is_log(tree: &Description, index: usize) -> bool {
+    let saved = &tree.files[index];
+    let reads = |open: &OpenFile| {
+        matches!(open.object, Object::File { file, .. } if file == index)
+            && open.flags & libc::O_ACCMODE != libc::O_WRONLY
+    };
+    let mut mappings = tree.processes.iter().filter_map(|one| one.running()).flat_map(|one| &one.mappings);
+    matches!(saved.kind, FileKind::Regular { writes: Writes::Appended, .. })
+        && saved.path.as_path().is_file()
+        && !tree.open_files.iter().any(reads)
+        && !mappings.any(|mapping| mapping.file == index)
+}
+
+/// Returns the name for the later content of a file. SQLite finds the journal of such a copy.
+fn aside_path(path: &Path, extension: &str) -> PathBuf {
+    let base = locks::database_of(path).unwrap_or(path);
+    let mut name = base.with_added_extension(extension).into_os_string();
+    name.push(OsStr::from_bytes(&path.as_os_str().as_bytes()[base.as_os_str().len()..]));
+    name.into()
+}
+
+fn copy_aside(mut content: File, aside: &Path, mode: u32) -> io::Result<()> {
+    let mut copy = create(aside, mode)?;
+    io::copy(&mut content, &mut copy)
+        .and_then(|_| copy.sync_all())
+        .inspect_err(|_| drop(fs::remove_file(aside)))
+}
+
+/// Fails if another program has just taken the name.
+fn create(path: &Path, mode: u32) -> io::Result<File> {
+    let file = user_files::open_output(
+        path,
+        OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL,
+        Mode::RUSR | Mode::WUSR,
+    )?;
+    file.set_permissions(Permissions::from_mode(mode)).map(|()| file)
+}
+
+const PRIVATE_MODE: u32 = 0o600;
+
+/// A file server has another clock, and gets a client's last writes late.
+const CLOCK_MARGIN: Duration = Duration::from_secs(3);
