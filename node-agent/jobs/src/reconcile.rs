@@ -12,6 +12,8 @@ use cluster::{ClusterHandle, ProposeError, Refused, StorageFormat};
 use machine::accounts::NoAnswer;
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure, error_chain};
+use machine::sys::{pidfd, readiness};
+use machine::user_process::PinnedProcess;
 use rustix::io::Errno;
 use rustix::process::Signal;
 use tokio::sync::oneshot;
@@ -62,6 +64,8 @@ pub struct AttemptReconciler {
     pub wardens_dir: PathBuf,
     /// Handle to the replicated state, which holds the queue.
     pub cluster: ClusterHandle,
+    /// Whether `job` includes all that was committed before the agent started.
+    pub is_job_current: bool,
     /// Whether the job was submitted at another node, whose users must not gain root here.
     pub is_remote_submission: bool,
     /// The usage that the agent has collected from its samples and from guests.
@@ -409,6 +413,10 @@ impl AttemptReconciler {
         if let Some(started) = &started {
             tree::kill_after(started, Duration::ZERO).await;
         }
+        // A rollback is numbered after the last suspension, and the queue would refuse a number that it has.
+        if !self.is_job_current && self.job.spec.options.checkpoint_interval_ms.is_some() {
+            return Err(ReconcileError::NotCommitted("this node has not caught up with it yet".into()));
+        }
         let progress =
             AttemptProgress { suspensions: self.reported_suspensions(), run_ms: self.earlier_run_ms() };
         self.access_record("record its result", move |record| record.write_end(&lock, &status, progress))
@@ -448,6 +456,16 @@ impl AttemptReconciler {
 pub async fn stop_attempt(record: &TaskRecord, started: &StartedProcess) {
     announce_stop(record, started);
     tree::terminate(started).await;
+}
+
+/// Waits until the parent of a program has exited. One that an earlier agent has started cannot report its own death.
+pub async fn wait_for_parent(started: &StartedProcess) {
+    let Some((pid, ticks)) = started.subreaper else { return };
+    // The PID was still the parent's if it is so afterwards.
+    let pidfd = pidfd::open(pid).ok().filter(|_| PinnedProcess::open_recorded(pid, ticks).is_ok());
+    if let Some(Ok(pidfd)) = pidfd.map(readiness::register_readable) {
+        drop(pidfd.readable().await);
+    }
 }
 
 /// Keeps the job's parent from recording the status with which the program reacts to being stopped, which may be 0.

@@ -93,6 +93,8 @@ pub(super) struct Jobs {
     /// Channel on which background tasks send their results to the agent's event loop.
     events: mpsc::Sender<Event>,
     replica_freshness: watch::Receiver<ReplicaFreshness>,
+    /// Whether the tasks have been compared with a replicated state that is up to date.
+    has_seen_current_state: bool,
     /// The tasks that this node runs or is about to claim.
     local_tasks: BTreeMap<TaskId, LocalTask>,
     /// Whether any guest process has a lower `oom_score_adj` than it arrived with.
@@ -199,6 +201,7 @@ impl Jobs {
             raft: handle.clone(),
             events,
             replica_freshness: freshness::watch_freshness(handle.clone(), me.clone()),
+            has_seen_current_state: false,
             local_tasks: BTreeMap::new(),
             starter: ParentStarter::new(options.homing_exe.clone(), options.dirs.wardens_dir()),
             has_protected_guests: false,
@@ -241,6 +244,11 @@ impl Jobs {
 
     /// Starts, stops or reports this node's tasks so that they match the replicated state, which it returns.
     fn reconcile_own_tasks(&mut self) -> Arc<ClusterState> {
+        if !self.has_seen_current_state && self.is_cluster_state_current() {
+            self.has_seen_current_state = true;
+            // The queue may have refused what was concluded from an older state.
+            self.local_tasks.values_mut().for_each(|local| local.needs_reconciling = true);
+        }
         let cluster_state = self.cluster_state();
         self.kept.kill_unwanted(&cluster_state);
         let assigned =
@@ -352,6 +360,7 @@ impl Jobs {
         if !local.needs_reconciling && local.last_reconciled == current {
             return;
         }
+        let is_inherited = desired.is_some() && local.last_reconciled.is_none();
         (local.is_reconciling, local.needs_reconciling, local.last_reconciled) = (true, false, current);
         if let Some(last) = job.stored_task(task.index).and_then(|task| task.marks.last_suspension.as_ref()) {
             self.meters.continue_from((task, attempt), &last.usage);
@@ -371,6 +380,7 @@ impl Jobs {
             wardens_dir: self.options.dirs.wardens_dir(),
             cluster: self.raft.clone(),
             sampled_usage: self.meters.usage(task, attempt),
+            is_job_current: self.has_seen_current_state,
             is_remote_submission: job.origin != self.me.id && !self.options.allow_root,
         };
         let earlier_ends = if desired.is_none() { std::mem::take(&mut self.unsent_ends) } else { Vec::new() };
@@ -383,7 +393,12 @@ impl Jobs {
                 }
             };
             let ((result, mut parent), ()) = tokio::join!(reconciler.run(claim, end_sender), forward_end);
+            let inherited = result.running_program.clone().filter(|_| is_inherited && parent.is_none());
             Event::TaskReconciled { task, attempt, result }.send_to(&events).await;
+            if let Some(program) = inherited {
+                jobs::reconcile::wait_for_parent(&program).await;
+                Event::TaskChanged { task }.send_to(&events).await;
+            }
             while let Some(reporting) = parent {
                 parent = reporting.wait_for_change().await;
                 Event::TaskChanged { task }.send_to(&events).await;

@@ -137,9 +137,10 @@ impl RunningTask {
                 _ => Some(STALLED.into()),
             },
         };
+        let failure = record.periodic_failure();
         // A real try finds more than a survey.
-        let obstacle = obstacle.or_else(|| record.periodic_failure());
-        let no_checkpoint = match record.periodic_failure() {
+        let obstacle = obstacle.or_else(|| failure.clone());
+        let no_checkpoint = match failure {
             Some(failure) => format!("its last periodic checkpoint has failed: {failure}"),
             None if record.periodic_checkpoint().is_some() => {
                 "it has run on since its periodic checkpoint".into()
