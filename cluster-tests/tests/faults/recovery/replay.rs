@@ -20,7 +20,7 @@ struct Case {
     loss: Option<&'static str>,
 }
 
-static CASES: [Case; 18] = [
+static CASES: [Case; 19] = [
     Case {
         name: "tasks",
         program: "
@@ -37,6 +37,13 @@ while (task := open('task', 'rb').read()) != b'end':
         program: "task = open('link').read(); log.write(b'!'); wait_for('stop'); print(task)",
         other: "grown 1; ln -sf source link",
         loss: Some("an input that may have changed since it appended to a file (openat)"),
+    },
+    // A child at home has the file mapped, and changes it without a new `ctime`.
+    Case {
+        name: "dirty-page",
+        program: "task = open('task').read(); log.write(b'!'); wait_for('stop'); print(task)",
+        other: "grown 1",
+        loss: Some("an input that may have changed since it appended to a file (newfstatat)"),
     },
     Case {
         name: "session",
@@ -391,6 +398,20 @@ if sys.argv[2] == "shared-memory":
     import mmap, multiprocessing
     lock, shared = multiprocessing.Lock(), mmap.mmap(-1, 4096)
     shared[0] = 7
+if sys.argv[2] == "dirty-page":
+    import mmap
+    (reader, writer), (is_dirty, child) = os.pipe(), os.pipe()
+    if os.fork() == 0:
+        os.close(writer)
+        shared = mmap.mmap(os.open("task", os.O_RDWR), 1)
+        shared[:1] = b"a"
+        os.write(child, b"!")
+        while not os.path.getsize("log") and not select.select([reader], [], [], 0.05)[0]:
+            pass
+        shared[:1] = b"b"
+        os.read(reader, 1)
+        os._exit(0)
+    os.read(is_dirty, 1)
 if sys.argv[2] == "home-shared":
     import mmap
     shared, (reader, writer) = mmap.mmap(-1, 4096), os.pipe()

@@ -5,8 +5,10 @@
 //! used it too, and nothing is undone. A file that the family has only written then becomes a [stream](super::streams).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use machine::pid::LocalPid;
+use rustix::time::{ClockId, clock_gettime};
 
 use super::streams::{StreamKind, Streams};
 
@@ -55,9 +57,33 @@ pub trait Files {
 /// The moment when a family's first append began. Any later change may be another process's reaction to it.
 #[derive(Clone, Debug)]
 pub(super) struct FirstAppend {
-    pub(super) at: FileTime,
+    at: FileTime,
+    /// The time of the boot, which changes only when the clock is set.
+    booted_at: SystemTime,
     pub(super) mount_table: Vec<u8>,
 }
+
+impl FirstAppend {
+    /// Returns the earliest time that a later change can have got, even if the clock has been set back.
+    pub(super) fn earliest_stamp(&self) -> FileTime {
+        let step = self.booted_at.duration_since(boot_time()).unwrap_or_default();
+        // The two clocks are not read at the same instant.
+        if step < CLOCK_STEP_MIN { self.at } else { (self.at.0 - step.as_secs().cast_signed() - 1, 0) }
+    }
+}
+
+fn boot_time() -> SystemTime {
+    let uptime = || Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default();
+    // A reading comes out too late if the thread is preempted in the middle.
+    [(); 3]
+        .map(|()| (uptime(), SystemTime::now()))
+        .map(|(uptime, now)| now - uptime)
+        .into_iter()
+        .min()
+        .unwrap_or(UNIX_EPOCH)
+}
+
+const CLOCK_STEP_MIN: Duration = Duration::from_millis(1);
 
 /// The changes to files since a point.
 #[derive(Debug, Default)]
@@ -145,7 +171,7 @@ impl UndoLog {
         }
         if self.first_append.is_none() {
             let mount_table = files.mount_table(descriptor.pid)?;
-            self.first_append = Some(FirstAppend { at: files.now(), mount_table });
+            self.first_append = Some(FirstAppend { at: files.now(), booted_at: boot_time(), mount_table });
         }
         Some((file, stream))
     }

@@ -4,9 +4,10 @@
 //! after reading it would have skipped the earlier content.
 //!
 //! The only evidence against a change is an older `ctime` from this machine's clock. Files on a server have none, and
-//! neither have pipes, devices, `/proc` and `/sys`.
+//! neither have pipes, devices, `/proc` and `/sys`. A write through a shared mapping may leave it as it is.
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
@@ -16,6 +17,7 @@ use std::rc::Rc;
 use machine::file_system::Capability;
 use machine::pid::LocalPid;
 use machine::procfs::{self, MapLine, MountLine};
+use machine::sys::lease;
 use machine::user_files::Credentials;
 use migration::process::memory::open_memory;
 use migration::travel::shared;
@@ -30,6 +32,8 @@ use crate::deputy::memory::mounts::Mounts;
 pub(super) struct Inputs {
     first_append: FirstAppend,
     mounts: Mounts,
+    /// Whether a process has a file mapped for writing, by its mount and inode.
+    mapped_for_writing: RefCell<BTreeMap<(u64, u64), bool>>,
 }
 
 /// The part of a lookup that must be unchanged.
@@ -48,12 +52,14 @@ struct Step {
 
 impl Inputs {
     pub(super) fn new(first_append: FirstAppend) -> Inputs {
-        Inputs { first_append, mounts: Mounts::default() }
+        Inputs { first_append, mounts: Mounts::default(), mapped_for_writing: RefCell::default() }
     }
 
     /// Returns whether the file of a descriptor may have changed, or `None` unless it is a regular file or a directory.
     pub(super) fn has_changed(&self, descriptor: Descriptor) -> Option<bool> {
-        self.has_file_changed(descriptor.pid, &attributes(&descriptor.link())?)
+        let (link, pid) = (descriptor.link(), descriptor.pid);
+        let stat = attributes(&link)?;
+        Some(self.has_file_changed(pid, &stat)? || self.is_mapped_for_writing(&link, &stat))
     }
 
     /// Returns whether a process maps a file that may have changed. It reads such a file without any call.
@@ -62,10 +68,13 @@ impl Inputs {
         // No program survives a change of its code in place, so that is no reaction.
         let code: BTreeSet<_> = maps.iter().filter(|map| map.is_executable()).map(|map| map.inode).collect();
         let has_changed = |map: &MapLine| {
-            let stat = attributes(&format!("/proc/{pid}/map_files/{:x}-{:x}", map.start, map.end));
-            stat.filter(|stat| kind(stat) == FileType::RegularFile).is_some_and(|stat| {
-                self.is_newer(&stat) || !code.contains(&map.inode) && self.is_local(pid, &stat) == Some(false)
-            })
+            let link = format!("/proc/{pid}/map_files/{:x}-{:x}", map.start, map.end);
+            let may_differ = |stat: &Statx| {
+                self.is_local(pid, stat)
+                    .is_some_and(|is_local| !is_local || self.is_mapped_for_writing(&link, stat))
+            };
+            let stat = attributes(&link).filter(|stat| kind(stat) == FileType::RegularFile);
+            stat.is_some_and(|stat| self.is_newer(&stat) || !code.contains(&map.inode) && may_differ(&stat))
         };
         maps.iter().filter(|map| map.inode != 0).any(|map| match shared::id_of_mapping(pid, map) {
             None => has_changed(map),
@@ -161,6 +170,25 @@ impl Inputs {
             .then(|| self.is_newer(stat) || self.is_local(pid, stat) != Some(true))
     }
 
+    /// Checks a local file. A process that maps it later sets its `ctime` with the first write.
+    fn is_mapped_for_writing(&self, link: &str, stat: &Statx) -> bool {
+        let find = || {
+            let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+            let is_unwritten = openat(CWD, link, flags, Mode::empty())
+                .is_ok_and(|file| lease::has_writers(file.as_fd()) == Ok(false));
+            let writes =
+                |map: &MapLine| map.shared && map.protection & PROT_WRITE != 0 && map.inode == stat.stx_ino;
+            let is_writer = |pid| procfs::maps(LocalPid::new(pid)).is_ok_and(|maps| maps.iter().any(writes));
+            !is_unwritten && procfs::pids().is_ok_and(|mut pids| pids.any(is_writer))
+        };
+        kind(stat) == FileType::RegularFile
+            && *self
+                .mapped_for_writing
+                .borrow_mut()
+                .entry((stat.stx_mnt_id, stat.stx_ino))
+                .or_insert_with(find)
+    }
+
     /// Returns whether only this machine stamps a file, or `None` if the process does not see its mount.
     fn is_local(&self, pid: LocalPid, stat: &Statx) -> Option<bool> {
         Some(self.mounts.file_system_of(pid, stat)?.has(Capability::LocalDirectories))
@@ -169,7 +197,7 @@ impl Inputs {
     fn is_newer(&self, stat: &Statx) -> bool {
         // Some file systems store whole seconds.
         let nanoseconds = if stat.stx_ctime.tv_nsec == 0 { u32::MAX } else { stat.stx_ctime.tv_nsec };
-        (stat.stx_ctime.tv_sec, i64::from(nanoseconds)) >= self.first_append.at
+        (stat.stx_ctime.tv_sec, i64::from(nanoseconds)) >= self.first_append.earliest_stamp()
     }
 }
 
@@ -211,6 +239,8 @@ fn escape(path: &[u8]) -> Vec<u8> {
 }
 
 const WANTED: StatxFlags = StatxFlags::BASIC_STATS.union(StatxFlags::MNT_ID);
+
+const PROT_WRITE: u32 = libc::PROT_WRITE.cast_unsigned();
 
 /// The kernel's limit on the links in one lookup.
 const LINKS_MAX: usize = 40;
