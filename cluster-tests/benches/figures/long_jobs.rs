@@ -1,25 +1,16 @@
 //! Measures what periodic checkpoints cost a computing job, and the space that the code of equal jobs takes.
 
-use std::time::Duration;
-
-use cluster_tests::lab::{Program, User, programs_dir};
 use cluster_tests::programs::BenchProgram;
-use tempfile::TempDir;
 
 use crate::fixture::{Bench, Result, path, prefault_memory};
+use crate::records::{RECORDS, on_disk, run};
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
-    // A node's own files are in memory, but it sees this directory of the disk.
-    let disk = TempDir::new_in(programs_dir()?)?;
-    let mount =
-        format!("mount --bind {} {RECORDS}; mount -o remount,bind,rw {RECORDS}", disk.path().display());
-    run(bench, &format!("mkdir -p {RECORDS}; {mount}"))?;
     let (mebibytes, jobs) = (bench.pick(128, 1024), bench.pick(10, 100));
-    let lost = lost_share(bench, mebibytes)?;
-    let [one, all] = [code_mib(bench, 1)?, code_mib(bench, jobs)?];
-    run(bench, &format!("until umount {RECORDS}; do sleep 0.1; done"))?;
+    let (lost, one, all) =
+        on_disk(bench, || Ok((lost_share(bench, mebibytes)?, code_mib(bench, 1)?, code_mib(bench, jobs)?)))?;
     let rows = vec![
         Row::new(format!("{mebibytes} MiB, time lost to a checkpoint every 5 min"), Unit::Percent, lost)
             .goal(Goal::AtMost(3.0)),
@@ -59,20 +50,5 @@ fn code_mib(bench: &Bench, count: usize) -> Result<Sample> {
     Ok([run(bench, &script)?.parse()?].into_iter().collect())
 }
 
-/// Runs a script at the first node, in which `$0` is `homing`.
-fn run(bench: &Bench, script: &str) -> Result<String> {
-    let home = bench.lab.node(1);
-    let program = Program::new("sh").user(User::Root);
-    let program = program.args(&["-ec", script, &home.homing_path()?.display().to_string()]);
-    let finished = home.exec(&program)?.finish(TIMEOUT)?;
-    match finished.code {
-        0 => Ok(finished.text()),
-        _ => Err(format!("{script}: {}", String::from_utf8_lossy(&finished.stderr)).into()),
-    }
-}
-
 const SLEEPER: &str =
     r#"import os, sqlite3, ssl, time; open(os.environ["HOMING_TASK"], "w").close(); time.sleep(9999)"#;
-
-const RECORDS: &str = "/var/lib/homing/jobs";
-const TIMEOUT: Duration = Duration::from_secs(900);

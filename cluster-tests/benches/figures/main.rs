@@ -34,6 +34,7 @@ mod lua;
 mod peers;
 mod ports;
 mod programs;
+mod records;
 mod recovery;
 mod sample;
 mod scale;

@@ -1,12 +1,11 @@
 //! Measures suspending and resuming a job, for two sizes and beside the binary in `HOMING_ANOTHER_VERSION`.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use cluster_tests::lab::{Program, User, programs_dir};
 use cluster_tests::programs::BenchProgram;
-use tempfile::TempDir;
 
 use crate::fixture::{Bench, Result, path, prefault_memory};
+use crate::records::{self, RECORDS};
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 use crate::versions::start_another_version;
@@ -18,9 +17,11 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         let mut sides: Vec<_> = [(bench, &mut small)].into_iter().collect();
         sides.extend(other.as_ref().map(|(other, _)| (other, &mut others)));
         sides.rotate_left(round % 2 * usize::from(other.is_some()));
-        sides.into_iter().try_for_each(|(bench, cost)| cost.measure(bench, small_mib))?;
+        sides
+            .into_iter()
+            .try_for_each(|(bench, cost)| records::on_disk(bench, || cost.measure(bench, small_mib)))?;
         if round < 3 {
-            large.measure(bench, 10 * small_mib)?;
+            records::on_disk(bench, || large.measure(bench, 10 * small_mib))?;
         }
     }
     let mut rows = Vec::new();
@@ -50,22 +51,10 @@ struct Cost {
 
 impl Cost {
     fn measure(&mut self, bench: &Bench, mebibytes: usize) -> Result<()> {
-        // A node's own files are in memory, but it sees this directory of the disk.
-        let (home, disk) = (bench.lab.node(1), TempDir::new_in(programs_dir()?)?);
-        let homing = home.homing_path()?.display().to_string();
         let run = |script: &str| -> Result<(String, f64)> {
-            let (program, started) =
-                (Program::new("sh").user(User::Root).args(&["-ec", script, &homing]), Instant::now());
-            let finished = home.exec(&program)?.finish(TIMEOUT)?;
-            match finished.code {
-                0 => Ok((finished.text(), started.elapsed().as_secs_f64() * 1e3)),
-                _ => Err(format!("{script}: {}", String::from_utf8_lossy(&finished.stderr)).into()),
-            }
+            let started = Instant::now();
+            Ok((records::run(bench, script)?, started.elapsed().as_secs_f64() * 1e3))
         };
-        run(&format!(
-            "mkdir -p {RECORDS}; mount --bind {} {RECORDS}; mount -o remount,bind,rw {RECORDS}",
-            disk.path().display()
-        ))?;
         prefault_memory(mebibytes);
         let submit = format!(
             "cd /; $0 submit --append --stdout {OUTPUT} -- {} {mebibytes} 0",
@@ -81,10 +70,7 @@ impl Cost {
         // The program reports the pause as soon as it runs. Release 0.3.0's command does not wait for that.
         let wait = format!("until [ $(stat -c %s {OUTPUT}) -gt {size} ]; do sleep 0.005; done");
         self.resume.push(run(&format!("$0 resume {job} & {wait}"))?.1);
-        let end = format!(
-            "$0 cancel {job}; $0 wait {job} || :; rm {OUTPUT}; until umount {RECORDS}; do sleep 0.1; done"
-        );
-        run(&end).map(drop)
+        run(&format!("$0 cancel {job}; $0 wait {job} || :; rm {OUTPUT}")).map(drop)
     }
 }
 
@@ -92,6 +78,4 @@ impl Cost {
 const HELD_KIB: &str = "for pid in $(pgrep -x ticks) $(ps -o ppid= -C ticks) $(pgrep -f 'helper [s]uspend'); do \
     cat /proc/$pid/smaps_rollup; done | awk '/^Pss_(Anon|Shmem)/ { sum += $2 } END { print sum + 0 }'";
 
-const RECORDS: &str = "/var/lib/homing/jobs";
 const OUTPUT: &str = "/var/lib/ticks";
-const TIMEOUT: Duration = Duration::from_secs(900);

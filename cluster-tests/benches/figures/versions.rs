@@ -176,12 +176,16 @@ const HEAPS: [(usize, f64); 3] = [(64, 1.6), (256, 2.2), (1024, 2.9)];
 const PERL: &str = r#"my %kept = map { $_ => $_ } 1 .. 10000; $| = 1; print "ready\n"; my $n; $n++ while 1"#;
 
 /// Python script that runs each input line as a statement and prints its median time in microseconds.
-const TIMER: &str = "import os, sys, threading, time, timeit
+const TIMER: &str = "import os, subprocess, sys, threading, time, timeit
 file, data = os.open('/tmp', os.O_TMPFILE | os.O_RDWR), bytes(1 << 20)
+reader = subprocess.Popen('cat', stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
+pipe = reader.stdin.fileno()
 print('ready')
 for line in sys.stdin: print(sorted(timeit.repeat(line, repeat=15, number=1, globals=globals()))[7] * 1e6)";
 
-const STATEMENTS: [(&str, &str); 6] = [
+const STATEMENTS: [(&str, &str); 8] = [
+    ("100 lines to a pipe", "for _ in range(100): os.write(pipe, data[:80])"),
+    ("4 MiB to a pipe", "for _ in range(64): os.write(pipe, data[:1 << 16])"),
     ("write of 1 MiB to a file", "os.pwrite(file, data, 0)"),
     ("open and close", "os.close(os.open('/etc/passwd', 0))"),
     ("start and join a thread", "thread = threading.Thread(); thread.start(); thread.join()"),
