@@ -2,6 +2,7 @@
 #include "case.h"
 
 #include <poll.h>
+#include <sys/socket.h>
 #include <sys/time.h>
 
 static void show_signal(int number, siginfo_t *info, void *context)
@@ -193,6 +194,68 @@ CASE(masks_of_calls_end_with_them)
     is_over = 1;
     for (int i = 0; i < 8; i++)
         NEED(pthread_join(threads[i], NULL) == 0);
+}
+
+static void *wait_with_all_blocked(void *is_over)
+{
+    struct timespec moment = {.tv_nsec = 20000000};
+    sigset_t all, none;
+
+    sigfillset(&all);
+    sigemptyset(&none);
+    NEED(pthread_sigmask(SIG_SETMASK, &none, NULL) == 0);
+    while (!*(_Atomic int *)is_over)
+        NEED(ppoll(NULL, 0, &moment, &all) == 0);
+    return NULL;
+}
+
+/* Some of the signals come while a migration has lifted the mask. */
+CASE(mask_of_a_call_outlasts_a_move)
+{
+    struct itimerval often = {.it_value.tv_usec = 3000, .it_interval.tv_usec = 3000}, never = {0};
+    _Atomic int is_over = 0;
+    pthread_t thread;
+    sigset_t alarm;
+
+    sigemptyset(&alarm);
+    sigaddset(&alarm, SIGALRM);
+    NEED(signal(SIGALRM, count) != SIG_ERR && sigprocmask(SIG_BLOCK, &alarm, NULL) == 0);
+    NEED(pthread_create(&thread, NULL, wait_with_all_blocked, &is_over) == 0);
+    NEED(setitimer(ITIMER_REAL, &often, NULL) == 0);
+    for (int i = 0; i < 6; i++)
+        station();
+    is_over = 1;
+    NEED(pthread_join(thread, NULL) == 0 && setitimer(ITIMER_REAL, &never, NULL) == 0);
+}
+
+static void *receive_with_timeout(void *socket)
+{
+    char byte;
+
+    NEED(recv(*(int *)socket, &byte, 1, 0) == 1);
+    return NULL;
+}
+
+/* The SIGCHLD wakes the receiver's shadow thread while the leader's is stopped, and the leader's may take it first. */
+CASE(ignored_signal_that_another_thread_takes)
+{
+    struct timeval timeout = {.tv_sec = 700};
+    pthread_t thread;
+    int ends[2];
+
+    NEED(socketpair(AF_UNIX, SOCK_STREAM, 0, ends) == 0);
+    NEED(setsockopt(ends[0], SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof timeout) == 0);
+    NEED(pthread_create(&thread, NULL, receive_with_timeout, &ends[0]) == 0);
+    station();
+    for (int i = 0; i < 200; i++) {
+        pid_t child = fork();
+
+        if (child == 0)
+            _exit(0);
+        while (waitpid(child, NULL, WNOHANG) == 0) {
+        }
+    }
+    NEED(write(ends[1], "", 1) == 1 && pthread_join(thread, NULL) == 0);
 }
 
 /* With SA_RESETHAND, home assumes that the second signal is caught too. */

@@ -8,7 +8,10 @@ use cluster_tests::support::restart_agents;
 
 use super::jobs::wait_for_state;
 use super::reboots::{reboot, shut_down};
-use super::{assert_fails, assert_unsaved, attempt, parent_of, record_file, run_as, suspend_and_kill};
+use super::{
+    assert_fails, assert_unsaved, assert_unsaved_and_resume, attempt, parent_of, record_file, run_as,
+    suspend_and_kill,
+};
 use crate::workers::observe::{job, note, proc_file, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
@@ -88,7 +91,9 @@ fn an_immobile_job_is_only_stopped(shell: &Shell<'_>) {
     shell.run(&format!("sh -ec 'kill -CONT {pid}; kill -USR1 {pid}'"));
     assert!(proc_file(shell.lab, pid, "status").contains("tracing stop"));
     let (writer, _) = submit(shell, "", "writer", "seccomp long_write");
-    assert_fails(shell, &format!("homing suspend {writer}"), 6, "a stop would cut short");
+    for _ in 0..2 {
+        assert_unsaved_and_resume(shell, &writer, "it is only stopped");
+    }
     assert_eq!(finish(shell, &id), "waiting\nkept");
     assert_eq!(shell.wait(&writer), 0);
 }

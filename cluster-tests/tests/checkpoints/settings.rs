@@ -141,9 +141,8 @@ fn a_signal_ends_a_partial_write(shell: &Shell<'_>) {
     let away = shell.start("homing run -- python3 writer.py");
     let pid = wait_until_blocked();
     shell.migrate(pid, "n2");
-    // A signal that comes before the rest of the write has reached home does not end it.
-    wait_until(shell.lab, "the deputy's write", || proc_file(shell.lab, pid, "wchan").contains("pipe_write"));
-    assert_eq!(interrupt(away), native);
+    shell.run(&format!("kill -USR1 {pid}"));
+    assert_eq!(succeeded(&away.finish(wait_timeout()).unwrap()), native);
 }
 
 fn a_listing_continues_in_a_recreated_directory(shell: &Shell<'_>) {

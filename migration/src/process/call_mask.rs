@@ -33,8 +33,10 @@ pub(crate) fn keep_blocked_signals_out(
     let tid = task.tid();
     let Some(call_mask) = read_call_mask(tid, &registers) else { return Ok(registers) };
     let sets = procfs::signals(tid).unwrap_or_default();
-    let delivered =
-        (sets.pending() | held.map_or(0, |info| bit(info.signo()))) & sets.caught & !task.signal_mask()?;
+    let handled = sets.caught & !task.signal_mask()?;
+    let pending = (sets.pending() | held.map_or(0, |info| bit(info.signo()))) & handled;
+    // A signal can still come before the call has started again. If one of those may end it, the program expects EINTR.
+    let delivered = if pending == 0 { handled & !LIBC_SIGNALS } else { pending };
     let is_spurious = delivered != 0 && delivered & !call_mask == 0;
     Ok(if is_spurious { Registers { rax: ERESTARTNOINTR.cast_unsigned(), ..registers } } else { registers })
 }
@@ -55,3 +57,6 @@ fn read_call_mask(tid: LocalPid, registers: &Registers) -> Option<u64> {
         _ => return None,
     })
 }
+
+/// The C library keeps signals 32 and 33 for itself, and removes them from every mask.
+const LIBC_SIGNALS: u64 = 0b11 << 31;

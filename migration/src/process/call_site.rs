@@ -90,7 +90,8 @@ impl RecoveryArea {
                 continue;
             }
             let memory = open_memory(pid)?;
-            let area = RecoveryArea { memory, start: map.end - CODE_AREA_BYTES, patched_pages: Vec::new() };
+            let area =
+                RecoveryArea { memory, start: RecoveryArea::start_in(&map), patched_pages: Vec::new() };
             let copied = is_private_copy(&pages, area.page_address())?;
             match area.classify_content(pid, &map, copied) {
                 Ok(PageTailState::Erased) => earlier_areas.push(area),
@@ -106,6 +107,17 @@ impl RecoveryArea {
         let reason = "no executable page of the program has 512 unused bytes for homing's recovery code";
         let best = best.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, reason))?;
         Ok(RecoveryArea { patched_pages: pages, ..best })
+    }
+
+    /// Returns where the area of a mapping would start.
+    pub(crate) fn start_in(map: &MapLine) -> u64 {
+        map.end - CODE_AREA_BYTES
+    }
+
+    /// Writes other code that stays, and returns its address. The area is not found again.
+    pub(crate) fn fill_for_good(self, code: &[u8]) -> io::Result<u64> {
+        self.erase()?;
+        self.memory.write_all_at(code, self.start).map(|()| self.start)
     }
 
     /// Returns the `syscall` instruction in this area, at which calls are injected.

@@ -3,7 +3,7 @@
 //! A program at home has no tracer that could add two counts. The thread therefore runs a few instructions of homing's,
 //! which transfer the remaining bytes, restore its registers and return the sum to the program. Their state is a frame
 //! on the thread's stack, and their page is ordinary anonymous memory that stays mapped. Such a thread needs no warden,
-//! and migrates like any other.
+//! and migrates like any other. A process that may not or cannot map a page gets them [in its text](ContinuationCode::install_in_text).
 //!
 //! The new call has moved no bytes itself, so the kernel restarts it after a handler with `SA_RESTART`, which would have
 //! ended the original. A guest [prevents that](without_restart). At home the restart repeats the `syscall` instruction with
@@ -23,6 +23,8 @@ use rustix::event::PollFlags;
 use syscalls::transfers::{MAX_RW_COUNT, Payload, Transfer};
 
 use crate::addresses::CONTINUATION_ADDRESS;
+use crate::leave::freeze::FrozenProcess;
+use crate::process::call_site::RecoveryArea;
 use crate::process::memory::{open_memory, read_words};
 use crate::process::remote::{Injector, READ_EXECUTE, mmap_args};
 use crate::process::short_count::{Buffers, IOVEC_BYTES, awaited_event};
@@ -34,33 +36,48 @@ use crate::travel::pages::PAGE;
 pub(crate) struct ContinuationCode {
     pid: LocalPid,
     memory: File,
+    /// The start of [`BOTH_CODES`].
     address: u64,
+    /// Whether the process may make another call than the one that it finishes.
+    may_poll: bool,
 }
 
 impl ContinuationCode {
     /// Finds the code that an earlier migration has left in a process, or maps it.
     pub(crate) fn install(pid: LocalPid, remote: &mut Injector<'_>) -> io::Result<ContinuationCode> {
         let memory = open_memory(pid)?;
-        let existing = procfs::maps(pid)?.into_iter().find(|map| {
-            let mut code = [0; CODE.len()];
-            (map.inode, map.protection) == (0, READ_EXECUTE)
-                && memory.read_exact_at(&mut code, map.start).is_ok()
-                && code == CODE
-        });
-        if let Some(map) = existing {
-            return Ok(ContinuationCode { pid, memory, address: map.start });
+        let anonymous =
+            procfs::maps(pid)?.into_iter().filter(|map| (map.inode, map.protection) == (0, READ_EXECUTE));
+        if let Some(address) = anonymous.map(|map| map.start).find(|start| has_code(&memory, *start)) {
+            return Ok(ContinuationCode { pid, memory, address, may_poll: true });
         }
         let args = mmap_args(CONTINUATION_ADDRESS, PAGE, READ_EXECUTE, 0);
         let address =
             remote.call_checked("mapping a page", libc::SYS_mmap, args).map_err(io::Error::other)?;
-        memory.write_all_at(&CODE, address)?;
-        Ok(ContinuationCode { pid, memory, address })
+        memory.write_all_at(BOTH_CODES.as_flattened(), address)?;
+        Ok(ContinuationCode { pid, memory, address, may_poll: true })
+    }
+
+    /// Like [`ContinuationCode::install`], without a call, for which a seccomp filter could kill the process. The code takes
+    /// the place of a [`RecoveryArea`] for good.
+    pub(crate) fn install_in_text(frozen: &FrozenProcess) -> io::Result<ContinuationCode> {
+        let (pid, memory) = (frozen.pid, open_memory(frozen.pid)?);
+        let text = procfs::maps(pid)?
+            .into_iter()
+            .filter(|map| map.is_executable() && (map.inode != 0 || map.is_vdso_related()));
+        let address =
+            match text.map(|map| RecoveryArea::start_in(&map)).find(|start| has_code(&memory, *start)) {
+                Some(address) => address,
+                None => RecoveryArea::find_unused(frozen)?.fill_for_good(BOTH_CODES.as_flattened())?,
+            };
+        Ok(ContinuationCode { pid, memory, address, may_poll: false })
     }
 
     /// Returns the registers with which a thread finishes the transfer in which it has stopped.
     pub(crate) fn enter(&self, mut program: Registers, progress: TransferProgress) -> io::Result<Registers> {
-        let (in_call, mut done) = (self.address + CALL_OFFSET + SYSCALL_BYTES, progress.bytes);
-        if program.rip == in_call {
+        let calls = [0, CODE.len() as u64].map(|copy| self.address + copy + CALL_OFFSET + SYSCALL_BYTES);
+        let (in_call, mut done) = (calls[usize::from(progress.is_regular_file)], progress.bytes);
+        if calls.contains(&program.rip) {
             // Replace the frame of an earlier migration, or the stack would grow with each.
             let [earlier, .., rsi, rdx, r10, r8, rip, eflags, rsp] =
                 read_words::<STATE_WORDS>(&self.memory, program.rsp)?;
@@ -76,7 +93,7 @@ impl ContinuationCode {
         let rax = if progress.is_regular_file { ERESTARTNOINTR } else { ERESTARTNOHAND }.cast_unsigned();
         let call =
             Registers { rax, rip: in_call, rsp: frame.address, ..program }.with_arguments(frame.first_call);
-        match awaited_event(self.pid, transfer) {
+        match awaited_event(self.pid, transfer).filter(|_| self.may_poll) {
             Some(event) => self.wait_before(call, event),
             None => Ok(call),
         }
@@ -102,16 +119,32 @@ impl ContinuationCode {
     }
 }
 
-/// Returns the registers with which a signal handler ends the call of a thread, if that finishes a transfer and would be
-/// restarted. `read` fills a buffer from the thread's memory, and returns whether it has.
+fn has_code(memory: &File, address: u64) -> bool {
+    let mut found = [[0; CODE.len()]; 2];
+    memory.read_exact_at(found.as_flattened_mut(), address).is_ok() && found == BOTH_CODES
+}
+
+/// Returns the registers with which a signal handler ends the rest of a transfer that can block, if the thread is in that
+/// call or about to make it. `read` fills a buffer from the thread's memory, and returns whether it has.
 pub fn without_restart(
     registers: Registers,
     read: impl FnOnce(RemoteAddr, &mut [u8]) -> bool,
 ) -> Option<Registers> {
-    let (start, mut code) = (registers.rip.wrapping_sub(CALL_OFFSET + SYSCALL_BYTES), [0; CODE.len()]);
-    let is_restarted = registers.rax.cast_signed() == ERESTARTSYS && start.is_multiple_of(PAGE);
-    (is_restarted && read(RemoteAddr::new(start), &mut code) && code == CODE)
-        .then_some(Registers { rax: ERESTARTNOHAND.cast_unsigned(), ..registers })
+    let is_call = |rip: u64| [0, CALL_OFFSET].contains(&(rip % PAGE));
+    let Registers { rip, rax, orig_rax, .. } = registers;
+    let is_restarted = [ERESTARTSYS, ERESTARTNOINTR].contains(&rax.cast_signed());
+    let (rip, orig_rax) = match () {
+        () if is_restarted && is_call(rip.wrapping_sub(SYSCALL_BYTES)) => (rip, orig_rax),
+        () if is_call(rip) => (rip + SYSCALL_BYTES, rax),
+        () => return None,
+    };
+    let mut code = [0; CODE.len()];
+    (read(RemoteAddr::new(rip & !(PAGE - 1)), &mut code) && code == CODE).then_some(Registers {
+        rax: ERESTARTNOHAND.cast_unsigned(),
+        orig_rax,
+        rip,
+        ..registers
+    })
 }
 
 /// The stack frame of [`CODE`]. The first call transfers the rest of the buffer that was cut, and a few further iovecs. If
@@ -215,6 +248,9 @@ const CODE: [u8; 96] = [
     0x5c,                               //       pop rsp
     0xff, 0xe1,                         //       jmp rcx
 ];
+
+/// The second copy is for regular files, whose transfers no signal ends.
+const BOTH_CODES: [[u8; CODE.len()]; 2] = [CODE; 2];
 
 /// The offset of the label `call` in [`CODE`].
 const CALL_OFFSET: u64 = 16;

@@ -112,20 +112,6 @@ pub(crate) fn must_not_be_stopped(pid: LocalPid, nr: u64, args: &[u64; 6]) -> bo
     })
 }
 
-/// Returns whether a thread of a running process waits in a transfer that may have moved a part of its bytes.
-#[must_use]
-pub fn may_have_partial_transfer(pid: LocalPid) -> bool {
-    let is_divisible = |tid: LocalPid| {
-        procfs::state_letter(&format!("{pid}/task/{tid}")).ok().filter(|state| *state == 'S')?;
-        let call = procfs::BlockedCall::read(pid, tid)?;
-        let transfer = Transfer::of_call(call.nr, &call.args)?;
-        let total = Buffers::read(pid, transfer.payload, &call.args)?.total_bytes();
-        let is_pipe = file_type(pid, transfer)? == FileType::Fifo;
-        Some(total > if is_pipe { libc::PIPE_BUF as u64 } else { 1 } && waits_for_all(pid, transfer, total)?)
-    };
-    procfs::threads(pid).unwrap_or_default().into_iter().any(|tid| is_divisible(tid) == Some(true))
-}
-
 fn file_type(pid: LocalPid, transfer: Transfer) -> Option<FileType> {
     let path = format!("/proc/{pid}/fd/{}", low_i32(transfer.fd));
     let file = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;

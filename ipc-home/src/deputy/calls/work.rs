@@ -59,6 +59,8 @@ pub(crate) struct Call {
     pub is_past_deadline: bool,
     /// A ptrace stop has ended the call with a short count.
     pub is_cut_short: bool,
+    /// Job control has stopped the thread in this call, which interrupts it natively too.
+    pub was_job_stopped: bool,
     /// The call is an `mmap` with `MAP_SHARED`.
     pub creates_shared_mapping: bool,
     /// The part of the file that an `mmap` maps, in bytes.
@@ -92,6 +94,7 @@ impl Call {
             deadline: None,
             is_past_deadline: false,
             is_cut_short: false,
+            was_job_stopped: false,
             creates_shared_mapping: false,
             mapped_part: None,
             removes_monitored_mapping: false,

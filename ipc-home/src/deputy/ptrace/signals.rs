@@ -2,11 +2,12 @@
 
 use machine::pid::LocalPid;
 use machine::procfs;
-use machine::sys::ptrace::{ERESTARTNOHAND, ResumeMode, SigInfo};
+use machine::sys::ptrace::{ERESTARTNOHAND, Registers, ResumeMode, SigInfo};
 use machine::sys::signal::{CORE_DUMP_SIGNALS, IGNORED_BY_DEFAULT, in_set, tgkill};
 use machine::sys::wait::Event;
 use migration::arrive::restorer::ProcessRestorer;
 use migration::leave::deputize::deputy_sigaction;
+use migration::process::short_count::ShortCount;
 use migration::process::tracee::{Stopped, TraceError};
 use migration::travel::image::SignalAction;
 use rustix::process::Resource;
@@ -15,8 +16,11 @@ use super::stops::StopContext;
 use super::{DeputyMemory, EINTR_RESULT, Shadow, ShadowState};
 use crate::deputy::TraceResult;
 use crate::deputy::calls::work::Call;
+use crate::deputy::descriptors::file_class;
 use crate::deputy::threads::Thread;
+use crate::protocol::FileClass;
 use crate::syscall::at_home::may_fail_with_eintr_on_stop;
+use crate::syscall::transfers::{Payload, Transfer, TransferKind};
 
 /// How a signal that reached a deputy is delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +70,50 @@ impl Shadow {
 }
 
 impl Thread {
+    /// Hides a signal that has woken this thread and that another one has taken, so that the call has returned without a
+    /// stop. Natively an ignored signal wakes no thread. Returns whether the thread is set up to make the call again.
+    pub(super) fn hide_taken_signal(
+        &self,
+        cx: &mut StopContext<'_>,
+        task: &Stopped,
+        call: &mut Call,
+        registers: Registers,
+    ) -> bool {
+        let (nr, result) = (u64::from(call.nr), registers.rax.cast_signed());
+        let is_interrupted = result == EINTR_RESULT && may_fail_with_eintr_on_stop(nr);
+        // Reading the vectors of every small write would slow it down.
+        let may_be_partial = |transfer: Transfer| match transfer.kind {
+            TransferKind::Write if transfer.payload != Payload::Buffer => {
+                call.placed.as_ref().is_some_and(|placed| placed.input.len() > WHOLE_WRITE_BYTES)
+            }
+            kind => kind != TransferKind::Read,
+        };
+        let may_be_short =
+            result > 0 && Transfer::of_call(nr, &registers.arguments()).is_some_and(may_be_partial);
+        if !is_interrupted && !may_be_short
+            || self.shadow.is_aborting_call
+            || call.was_job_stopped
+            || call.is_past_deadline
+            || cx.threads.of_process_mut(self.pid).next().is_none()
+        {
+            return false;
+        }
+        if may_be_short {
+            let in_call = Registers { orig_rax: nr, ..registers };
+            call.is_cut_short |= ShortCount::detect(self.pid, &in_call) == Some(ShortCount::Continue);
+            return false;
+        }
+        // A FUSE server can reply with EINTR.
+        if Transfer::of_call(nr, &registers.arguments()).is_some()
+            && file_class(self.pid, call.first_arg) == FileClass::Regular
+        {
+            return false;
+        }
+        call.record_deadline(self.pid);
+        let rip = self.shadow.tracer.reserved_region.code_address();
+        task.set_registers(&Registers { rax: nr, rip, ..call.with_remaining_timeout(registers) }).is_ok()
+    }
+
     /// Handles a signal-delivery-stop of a shadow thread.
     pub(super) fn on_signal(
         &mut self,
@@ -107,7 +155,7 @@ impl Thread {
         self.on_job_control_stop(cx);
         task.resume(ResumeMode::Listen, 0).map_or(ShadowState::Lost, |task| match call {
             None => ShadowState::Idle(task),
-            Some(call) => ShadowState::InCall(task, call),
+            Some(call) => ShadowState::InCall(task, Call { was_job_stopped: true, ..call }),
         })
     }
 
@@ -162,3 +210,6 @@ fn would_dump_core(pid: LocalPid, signal: i32) -> bool {
     in_set(CORE_DUMP_SIGNALS, signal)
         && procfs::resource_limit(pid, Resource::Core).is_some_and(|limit| limit.current != Some(0))
 }
+
+/// A pipe or a socket takes a write of this size at once.
+const WHOLE_WRITE_BYTES: usize = 2048;

@@ -133,8 +133,13 @@ impl Thread {
                 return self.end_call_despite_stop(cx, task, call);
             }
             (StopAction::StayInGroupStop, call) => self.enter_group_stop(cx, task, call),
-            (StopAction::CompleteCall, Some(call)) => {
-                return StopOutcome::CallEnded(task, call, final_registers);
+            (StopAction::CompleteCall, Some(mut call)) => {
+                if !final_registers
+                    .is_some_and(|registers| self.hide_taken_signal(cx, &task, &mut call, registers))
+                {
+                    return StopOutcome::CallEnded(task, call, final_registers);
+                }
+                self.shadow.resume_call(task, call, 0)
             }
             (_, Some(mut call)) => {
                 call.hide_stop(self.pid, &task);

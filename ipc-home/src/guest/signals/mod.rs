@@ -10,9 +10,10 @@ use std::collections::HashMap;
 use machine::pid::{HomePid, LocalPid};
 use machine::procfs;
 use machine::remote_addr::RemoteAddr;
-use machine::sys::ptrace::{ResumeMode, SigInfo};
+use machine::sys::ptrace::{ERESTARTNOHAND, Registers, ResumeMode, SigInfo};
 use machine::sys::{procvm, signal};
 use migration::process::continuation::without_restart;
+use migration::process::short_count::repeat_call;
 use migration::process::tracee::Stopped;
 
 use self::crashes::{Crashes, dumps_core};
@@ -21,7 +22,7 @@ use self::masks::{
     is_signal_ignored, on_signal_delivered, on_signal_queued, request_pending_signals, sync_mask_to_home,
 };
 use crate::guest::GuestFamily;
-use crate::guest::calls::arguments::read_words;
+use crate::guest::calls::arguments::{read_words, signal_mask_argument};
 use crate::guest::calls::trap::{Trap, resume};
 use crate::guest::handlers::FamilyEvent;
 use crate::guest::tasks::bodies::Bodies;
@@ -153,10 +154,7 @@ impl Signals {
         if dumps_core(&task, number) {
             return self.crashes.on_fatal_signal(bodies, tid, task, number);
         }
-        let read = |address, code: &mut [u8]| {
-            bodies.memory_of(tid).is_some_and(|view| view.read(address, code).is_ok())
-        };
-        if let Some(registers) = without_restart(task.registers()?, read) {
+        if let Some(registers) = registers_for_handler(bodies, tid, task.registers()?, number) {
             task.set_registers(&registers)?;
         }
         let thread = bodies.thread_mut(tid)?;
@@ -201,6 +199,26 @@ impl GuestFamily {
             self.handlers.observe(&mut self.bodies, tid, FamilyEvent::SignalArrived);
         }
     }
+}
+
+/// Returns other registers if the handler of a signal would treat an interrupted call differently than it does natively.
+fn registers_for_handler(
+    bodies: &Bodies,
+    tid: HomePid,
+    registers: Registers,
+    number: i32,
+) -> Option<Registers> {
+    let view = bodies.memory_of(tid)?;
+    let is_blocked_by_call = || {
+        let nr = u32::try_from(registers.orig_rax).ok()?;
+        Some(signal::in_set(signal_mask_argument(nr, &registers.arguments(), &view)?, number))
+    };
+    let has_own_mask = bodies.threads.get(&tid)?.signals.saved_mask.is_none();
+    // The signal has come while a migration had lifted the call's mask, so it counts as earlier than the call.
+    if registers.rax.cast_signed() == ERESTARTNOHAND && has_own_mask && is_blocked_by_call() == Some(true) {
+        return Some(repeat_call(registers));
+    }
+    without_restart(registers, |address, code| view.read(address, code).is_ok())
 }
 
 /// Handles the `PTRACE_INTERRUPT` stop that was requested along with a restart code, or to deliver a signal under a

@@ -12,7 +12,6 @@ use machine::user_files::Credentials;
 use migration::back::timeouts::TimedCall;
 use migration::leave::freeze::{FreezeError, FrozenProcess};
 use migration::process::call_site::RecoveryArea;
-use migration::process::short_count::may_have_partial_transfer;
 use migration::process::tracee::{Running, TraceError, Waiter};
 
 use super::signals::PendingSignals;
@@ -178,9 +177,6 @@ impl FrozenTree {
             return Err(traced_by(process.tracer));
         }
         let frozen = match (migration::leave::obstacles::find_before_freeze(pid), saves) {
-            (Some(_), Saves::Nothing) if may_have_partial_transfer(pid) => {
-                return Err(SaveError::obstacle("a stop would cut short the read or write that it waits in"));
-            }
             (_, Saves::Nothing) => FrozenProcess::even_if_stopped(pid, waiter),
             (Some(reason), _) => return Err(SaveError::obstacle(reason)),
             (None, _) => FrozenProcess::new(pid, waiter),

@@ -30,23 +30,29 @@ impl FrozenProcess {
         if unfinished.is_empty() {
             return Ok(());
         }
-        // The process may have installed a filter since its inspection, which could kill it for an injected call.
-        if procfs::status_value(&self.threads[0].task.tid().to_string(), "Seccomp")
-            .is_ok_and(|mode| mode != "0")
-        {
-            return Err(io::Error::other("the process has a seccomp filter"));
-        }
-        check_no_dispatch(self, waiter).map_err(io::Error::other)?;
-        let area = RecoveryArea::find_unused(self)?;
-        let code = self.inject_in_leader(&area, waiter, |remote| Ok(ContinuationCode::install(pid, remote)));
-        let code = code.map_err(io::Error::other)?;
-        area.erase()?;
-        let code = code?;
+        let code = self.install_continuation(waiter)?;
         for (index, registers) in unfinished {
             let entered = code
                 .enter(registers, TransferProgress { bytes: registers.rax, ..TransferProgress::default() })?;
             self.threads[index].task.set_registers(&entered).map_err(io::Error::other)?;
         }
         Ok(())
+    }
+
+    fn install_continuation(&mut self, waiter: &Waiter) -> io::Result<ContinuationCode> {
+        let pid = self.pid;
+        let has_filter = |thread: &FrozenThread| {
+            procfs::status_value(&thread.task.tid().to_string(), "Seccomp").is_ok_and(|mode| mode != "0")
+        };
+        if self.threads.iter().any(has_filter) {
+            return ContinuationCode::install_in_text(self);
+        }
+        check_no_dispatch(self, waiter).map_err(io::Error::other)?;
+        let area = RecoveryArea::find_unused(self)?;
+        let code = self.inject_in_leader(&area, waiter, |remote| Ok(ContinuationCode::install(pid, remote)));
+        let code = code.map_err(io::Error::other)?;
+        area.erase()?;
+        // The process may be at its limit of memory.
+        code.or_else(|_| ContinuationCode::install_in_text(self))
     }
 }
