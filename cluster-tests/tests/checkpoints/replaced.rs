@@ -1,16 +1,44 @@
 //! Another user puts a file in the place of one that a saved program uses.
 
-use cluster_tests::lab::User;
+use cluster_tests::lab::{Lab, User};
 
 use super::commands::stop;
+use super::reboots::{reboot, shut_down};
 use super::{assert_fails, attempt, node_with_pause_at, run_as, suspend_and_kill, while_paused};
 use crate::workers::observe::{job, wait_timeout, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster, succeeded};
 
 pub(super) fn before_the_check() {
-    let lab = cluster(1, NO_BALANCING);
+    let mut lab = cluster(1, NO_BALANCING);
     a_job_waits_for_its_own_output(&Shell::new(&lab, "job"));
     every_kind_of_path_is_checked(&Shell::new(&lab, "kinds"));
+    a_job_notices_another_temporary_directory(&mut lab);
+}
+
+fn a_job_notices_another_temporary_directory(lab: &mut Lab) {
+    let shell = Shell::on_disk(lab, "temporary");
+    let ids = ["same-boot", "next-boot"].map(|name| {
+        let script = format!(
+            "top=$PWD; mkdir /tmp/{name}; cd /tmp/{name}; echo kept >part; (cd $top; idle {name} 1); cat part"
+        );
+        let id = shell.submit(&format!("--cpus 0 -- sh -c '{script}'"));
+        shell.pid(name);
+        suspend_and_kill(User::Worker, &shell, &id);
+        id
+    });
+    shell.stop();
+    let replace_and_resume = |lab: &Lab, name: &str, id: &str| {
+        let shell = Shell::on_disk(lab, "temporary");
+        shell.run(&format!("sh -ec 'mv /tmp/{name} /tmp/moved; mkdir /tmp/{name}'"));
+        assert_fails(&shell, &format!("homing resume {id}"), 6, "has taken its name");
+        shell.run(&format!("sh -ec 'rmdir /tmp/{name}; mv /tmp/moved /tmp/{name}; homing resume {id}'"));
+        assert_eq!((shell.wait(id), shell.run(&format!("homing logs {id}"))), (0, "kept".into()));
+    };
+    replace_and_resume(lab, "same-boot", &ids[0]);
+    shut_down(lab);
+    reboot(lab);
+    wait_until(lab, "the files", || lab.node(1).read_file("/tmp/next-boot/part").is_ok());
+    replace_and_resume(lab, "next-boot", &ids[1]);
 }
 
 fn a_job_waits_for_its_own_output(shell: &Shell<'_>) {

@@ -50,6 +50,7 @@ pub(super) fn from_another_version(release: &Path) {
     if can_save {
         shell.run("homing restore saved");
         assert_eq!(shell.read("output"), "before\nafter\n");
-        assert_fails(&shell, "homing restore piped", 0, "has not recorded whether that was a pipe");
+        assert_fails(&shell, "homing restore piped", 125, "add --stdin");
+        shell.run("homing restore --stdin piped");
     }
 }

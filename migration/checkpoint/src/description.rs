@@ -650,10 +650,17 @@ impl Description {
         !self.open_files.iter().any(|open| open.object == Object::Stream(0))
     }
 
-    /// Returns whether the tree's standard input led out of it, and the checkpoint does not say whether to a terminal.
+    /// Returns whether the tree's standard input was a pipe or a socket from outside, or `None` if it was either a socket or a
+    /// terminal. Format 1 has only its flags.
     #[must_use]
-    pub fn has_unknown_input(&self) -> bool {
-        self.is_format_1() && !self.has_own_input()
+    pub fn was_input_piped(&self) -> Option<bool> {
+        match self.open_files.iter().find(|open| open.object == Object::Stream(0)) {
+            Some(open) if self.is_format_1() && open.flags & libc::O_ACCMODE == libc::O_RDWR => {
+                (open.flags & OPENED_BY_NAME != 0).then_some(false)
+            }
+            Some(_) if self.is_format_1() => Some(true),
+            _ => Some(self.needs_input),
+        }
     }
 
     pub(crate) fn is_format_1(&self) -> bool {
@@ -738,3 +745,6 @@ impl SavedFile {
         matches!(self.kind, FileKind::Regular { writes, .. } if writes != Writes::Never)
     }
 }
+
+/// `O_LARGEFILE`, which open(2) always adds. No socket has it.
+const OPENED_BY_NAME: i32 = 0o100_000;

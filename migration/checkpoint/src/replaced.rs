@@ -43,7 +43,7 @@ impl Description {
     }
 
     /// Iterates over the working directories, the open ones and the outputs. Format 1 has no inode numbers.
-    fn used_inodes(&self) -> impl Iterator<Item = (&SavedPath, u64)> {
+    pub(crate) fn used_inodes(&self) -> impl Iterator<Item = (&SavedPath, u64)> {
         let settings = self.processes.iter().filter_map(Process::running).map(|process| &process.settings);
         let working = settings.filter_map(|settings| Some((&settings.directory, settings.directory_inode?)));
         let files = self.files.iter().zip(&self.inodes);

@@ -67,6 +67,9 @@ struct Journal {
     /// The entries that have been created with all their files.
     #[serde(default)]
     whole: BTreeSet<SavedPath>,
+    /// The directories that have been created or filled. They stand for the saved ones.
+    #[serde(default)]
+    directories: BTreeMap<SavedPath, Identity>,
 }
 
 /// The first try to restore a program from an earlier boot. It has used no other entries than these before then.
@@ -263,6 +266,8 @@ impl Journal {
         if deleted == DeletedFiles::Needed {
             lacking.extend(self.restore_deleted(tree)?);
             lacking.extend(find_unsaved_changes(tree));
+            let replaced = self.find_replaced_directories(tree, &lacking);
+            lacking.extend(replaced);
         }
         lacking.extend(self.find_foreign(tree));
         let is_new = |entry: &TemporaryEntry| {
@@ -271,6 +276,35 @@ impl Journal {
         let partial = tree.temporary.iter().filter(|entry| entry.lacks_listed_files && is_new(entry));
         lacking.extend(partial.map(|entry| (entry.path.clone(), Obstacle::Partial)));
         Ok(lacking)
+    }
+
+    /// Returns the saved directories that the tree is in or has open, if another program has put others in their places.
+    fn find_replaced_directories(&self, tree: &Description, known: &Lacking) -> Lacking {
+        let saved_at = UNIX_EPOCH + Duration::from_millis(tree.origin.unix_ms + 1);
+        let is_replaced = |(path, inode): &(&SavedPath, u64)| {
+            let has_item = |entry: &&TemporaryEntry| {
+                path.as_path().starts_with(entry.path.as_path())
+                    && entry.items.iter().any(|item| entry.path_of(&item.path) == **path)
+            };
+            let is_another = |entry: &TemporaryEntry, found: fs::Metadata| {
+                let is_new = found.created().is_ok_and(|birth| birth > saved_at);
+                let is_foreign = match self.directories.get(*path) {
+                    Some(restored) => *restored != identity(&found),
+                    // A logout can delete the journal, so a restore may have created any entry that has not survived.
+                    None => tree.origin.is_this_boot() || entry.is_born_after(&tree.origin) == Some(false),
+                };
+                found.is_dir()
+                    && is_foreign
+                    && (is_new || found.ino() != *inode && tree.origin.is_this_boot())
+            };
+            !known.iter().any(|(other, _)| path.as_path().starts_with(other.as_path()))
+                && tree.temporary.iter().find(has_item).is_some_and(|entry| {
+                    fs::symlink_metadata(path.as_path()).is_ok_and(|found| is_another(entry, found))
+                })
+        };
+        let paths: BTreeSet<&SavedPath> =
+            tree.used_inodes().filter(is_replaced).map(|(path, _)| path).collect();
+        paths.into_iter().map(|path| (path.clone(), Obstacle::OtherFile)).collect()
     }
 
     /// Returns the entries whose present state comes from the checkpoint, and has not survived the reboot on a disk.
@@ -554,6 +588,10 @@ impl Journal {
             self.identities
                 .insert(entry.path.clone(), identity(&fs::symlink_metadata(entry.path.as_path())?));
             self.note_recreated(entry);
+        }
+        for path in items.iter().filter(|item| item.is_directory()).map(|item| entry.path_of(&item.path)) {
+            let found = fs::symlink_metadata(path.as_path()).map(|found| identity(&found));
+            self.directories.extend(found.map(|found| (path, found)));
         }
         // Children first, because creating them changes the time of their directory and needs its permission.
         let mut directories = new_items.iter().rev().filter(|(_, item)| item.is_directory());

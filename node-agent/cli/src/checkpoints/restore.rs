@@ -1,7 +1,7 @@
 //! `homing restore`. The command stands in for the restored program, whose parent is a [keeper].
 
 use std::fs::{File, TryLockError};
-use std::io;
+use std::io::{self, IsTerminal};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::ExitStatusExt;
@@ -65,14 +65,6 @@ pub(crate) fn restore_program(common: &CommonArgs, args: &RestoreArgs) -> Result
         .map_err(|error| error.to_failure(&what))?;
     if args.stdin {
         warn_of_input(common, tree);
-    } else if tree.has_unknown_input() {
-        let why =
-            "release 0.3.0 has not recorded whether that was a pipe; if so, the program has lost its rest";
-        let warning = Failure::new(ExitCode::Done, "the program reads this command's standard input", why);
-        warn(
-            common,
-            &warning.with_advice("give it the input that it has yet to read; --stdin confirms that"),
-        );
     }
     let program = start(common, restorer, origin, &link, &what)
         .inspect_err(|_| keeper::abandon(&link))
@@ -85,7 +77,8 @@ pub(crate) fn restore_program(common: &CommonArgs, args: &RestoreArgs) -> Result
 fn check_surroundings(tree: &Description, args: &RestoreArgs, what: &str) -> Result<(), Failure> {
     let refuse =
         |why: String, advice: &str| Err(Failure::new(ExitCode::NotStarted, what, why).with_advice(advice));
-    if tree.needs_input && !args.stdin {
+    // A program that reads from a terminal waits for its user, and takes nothing for the end of its input.
+    if !args.stdin && tree.was_input_piped().unwrap_or_else(|| !io::stdin().is_terminal()) {
         return refuse(
             format!(
                 "the program's standard input was a pipe or another stream from outside, whose rest is not saved{}",
