@@ -17,6 +17,8 @@ mount -t overlay -o "lowerdir=$1:/usr" slurm /usr
 mkdir -p /etc/{munge,slurm} /run/{munge,mysqld} /var/{lib,log}/munge /var/spool/slurm{ctld,d}
 ln -sfT /run /var/run
 echo "127.0.0.1 localhost $host" >/etc/hosts
+# For --export=NONE, slurmd reads the login environment with su(1), which refuses a user without this entry.
+echo 'worker:*:::::::' >>/etc/shadow
 
 mungekey --create
 munged --force
