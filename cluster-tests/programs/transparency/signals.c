@@ -258,6 +258,28 @@ CASE(ignored_signal_that_another_thread_takes)
     NEED(write(ends[1], "", 1) == 1 && pthread_join(thread, NULL) == 0);
 }
 
+/* Only a signal's short count is continued: not that of a message with a descriptor, nor that of a closed socket. */
+CASE(short_counts_that_no_signal_causes)
+{
+    static char bytes[1 << 20];
+    char control[CMSG_SPACE(sizeof(int))] = {0};
+    struct iovec part = {"abc", 3};
+    struct msghdr message = {.msg_iov = &part, .msg_iovlen = 1, .msg_control = control, .msg_controllen = sizeof control};
+    int idle[2], ends[2], size = 4096;
+    pthread_t thread;
+
+    *CMSG_FIRSTHDR(&message) = (struct cmsghdr){CMSG_LEN(sizeof(int)), SOL_SOCKET, SCM_RIGHTS};
+    NEED(socketpair(AF_UNIX, SOCK_STREAM, 0, idle) == 0 && socketpair(AF_UNIX, SOCK_STREAM, 0, ends) == 0);
+    NEED(setsockopt(ends[0], SOL_SOCKET, SO_SNDBUF, &size, sizeof size) == 0);
+    NEED(sendmsg(ends[1], &message, 0) == 3 && pthread_create(&thread, NULL, receive_with_timeout, &idle[0]) == 0);
+    station();
+    printf("received %zd\n", recv(ends[0], bytes, 1000, MSG_WAITALL));
+    NEED(write(idle[1], "", 1) == 1 && pthread_join(thread, NULL) == 0);
+    if (fork() == 0)
+        _exit(poll(&(struct pollfd){.fd = ends[1], .events = POLLIN}, 1, -1) + shutdown(ends[1], SHUT_RD));
+    printf("written in part: %d\n", write(ends[0], bytes, sizeof bytes) > 0);
+}
+
 /* With SA_RESETHAND, home assumes that the second signal is caught too. */
 CASE(handler_for_one_signal_only)
 {

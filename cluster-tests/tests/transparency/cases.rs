@@ -177,6 +177,7 @@ const SIGNALS: &[Case] = &[
     ("masks_of_calls_end_with_them", Moves),
     ("mask_of_a_call_outlasts_a_move", Moves),
     ("ignored_signal_that_another_thread_takes", Moves),
+    ("short_counts_that_no_signal_causes", Moves),
     ("handler_for_one_signal_only", Moves),
     ("sigwait_inside_a_handler", ComesHome("a blocked signal that is pending at its guest")),
     ("sigpending_inside_a_handler", ComesHome("a blocked signal that is pending at its guest")),

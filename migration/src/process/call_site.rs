@@ -64,7 +64,7 @@ impl RecoveryArea {
     /// # Errors
     /// `NotFound` if no mapping has such a page; otherwise the error from reading the process.
     pub fn find(pid: LocalPid) -> io::Result<RecoveryArea> {
-        RecoveryArea::find_reusable_or_fresh(pid, Ok)
+        RecoveryArea::find_reusable_or_fresh(pid, |_| true, Ok)
     }
 
     /// Like [`RecoveryArea::find`], but skips areas that a thread of the frozen process may still need.
@@ -72,20 +72,38 @@ impl RecoveryArea {
     /// # Errors
     /// `NotFound` if no mapping has such a page; otherwise the error from reading the process.
     pub fn find_unused(frozen: &FrozenProcess) -> io::Result<RecoveryArea> {
+        RecoveryArea::find_unused_in(frozen, |_| true)
+    }
+
+    /// Like [`RecoveryArea::find_unused`], but only in the files that `dlclose` never unmaps.
+    pub(crate) fn find_lasting(frozen: &FrozenProcess) -> io::Result<RecoveryArea> {
+        let program = std::fs::read_link(format!("/proc/{}/exe", frozen.pid))?;
+        RecoveryArea::find_unused_in(frozen, |map| {
+            let file_name = map.name.rsplit('/').next().unwrap_or_default();
+            map.name == program.to_string_lossy()
+                || ["ld-", "libc-2.", "libc.so", vdso::NAME].iter().any(|start| file_name.starts_with(start))
+        })
+    }
+
+    fn find_unused_in(
+        frozen: &FrozenProcess,
+        is_suitable: impl Fn(&MapLine) -> bool,
+    ) -> io::Result<RecoveryArea> {
         let memory = File::open(format!("/proc/{}/mem", frozen.pid))?;
         let maps = procfs::maps(frozen.pid)?;
         let unused = |armed| in_use::unused_areas(armed, frozen, &memory, &maps);
-        RecoveryArea::find_reusable_or_fresh(frozen.pid, unused)
+        RecoveryArea::find_reusable_or_fresh(frozen.pid, is_suitable, unused)
     }
 
     fn find_reusable_or_fresh(
         pid: LocalPid,
+        is_suitable: impl Fn(&MapLine) -> bool,
         unused: impl Fn(Vec<RecoveryArea>) -> io::Result<Vec<RecoveryArea>>,
     ) -> io::Result<RecoveryArea> {
         let pages = File::open(format!("/proc/{pid}/pagemap"))?;
         let mut fresh = None;
         let (mut earlier_areas, mut armed) = (Vec::new(), Vec::new());
-        for map in procfs::maps(pid)? {
+        for map in procfs::maps(pid)?.into_iter().filter(is_suitable) {
             if !map.is_executable() || map.shared || (map.inode == 0 && map.name != vdso::NAME) {
                 continue;
             }

@@ -68,7 +68,7 @@ impl ContinuationCode {
         let address =
             match text.map(|map| RecoveryArea::start_in(&map)).find(|start| has_code(&memory, *start)) {
                 Some(address) => address,
-                None => RecoveryArea::find_unused(frozen)?.fill_for_good(BOTH_CODES.as_flattened())?,
+                None => RecoveryArea::find_lasting(frozen)?.fill_for_good(BOTH_CODES.as_flattened())?,
             };
         Ok(ContinuationCode { pid, memory, address, may_poll: false })
     }

@@ -14,7 +14,8 @@ use machine::sys::ptrace::{ERESTARTNOINTR, ERESTARTSYS, Registers};
 use machine::sys::{pidfd, procvm};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
-use rustix::net::{AddressFamily, SocketType, sockopt};
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, SendFlags, SocketType, send, sockopt};
 use rustix::termios::{LocalModes, SpecialCodeIndex, tcgetattr};
 use syscalls::abi::{IOVECS_MAX, low_i32};
 use syscalls::transfers::{MAX_RW_COUNT, NEVER_BLOCKING_DEVICES, Payload, Transfer, TransferKind};
@@ -48,6 +49,7 @@ impl ShortCount {
             || buffers.receives_control(transfer)
             || !waits_for_all(pid, transfer, total)?
             || could_miss_the_rest(pid, transfer, total - registers.rax)
+            || is_write_to_closed_socket(pid, transfer)
         {
             return None;
         }
@@ -233,6 +235,23 @@ fn could_miss_the_rest(pid: LocalPid, transfer: Transfer, rest: u64) -> bool {
     matches!(transfer.kind, TransferKind::Read | TransferKind::ReceiveAll)
         && transfer.payload != Payload::Messages
         && duplicate(pid, transfer).is_some_and(is_below_minimum)
+}
+
+/// A socket sends `SIGPIPE` only for a write that has moved no bytes, as the rest of this one would.
+fn is_write_to_closed_socket(pid: LocalPid, transfer: Transfer) -> bool {
+    let is_closed = |socket: OwnedFd| {
+        if sockopt::socket_domain(&socket) == Ok(AddressFamily::UNIX) {
+            // `poll` does not show that the peer has only shut down its input. Other sockets would lose their error.
+            return sockopt::socket_type(&socket) == Ok(SocketType::STREAM)
+                && send(&socket, &[], SendFlags::NOSIGNAL | SendFlags::DONTWAIT) == Err(Errno::PIPE);
+        }
+        let mut polled = [PollFd::new(&socket, PollFlags::empty())];
+        // The `poll` of any other file could wait for a user's FUSE server.
+        sockopt::socket_type(&socket).is_ok()
+            && poll(&mut polled, Some(&Timespec::default())).is_ok()
+            && polled[0].revents().contains(PollFlags::HUP)
+    };
+    transfer.kind == TransferKind::Write && duplicate(pid, transfer).is_some_and(is_closed)
 }
 
 fn receive_minimum(socket: &OwnedFd) -> Option<u32> {

@@ -8,7 +8,7 @@ use machine::sys::wait::Event;
 use migration::arrive::restorer::ProcessRestorer;
 use migration::leave::deputize::deputy_sigaction;
 use migration::process::short_count::ShortCount;
-use migration::process::tracee::{Stopped, TraceError};
+use migration::process::tracee::{Running, Stopped, TraceError};
 use migration::travel::image::SignalAction;
 use rustix::process::Resource;
 
@@ -45,6 +45,21 @@ impl Shadow {
             // If the thread has died, its exit is reported separately.
             let _ = task.set_registers(&restarted);
         }
+    }
+
+    /// Notes whether the signal that another thread has taken can have ended this one's transfer.
+    fn on_signal_of_sibling(&mut self) {
+        let ShadowState::InCall(task, call) = &mut self.state else { return };
+        let transfer =
+            call.placed.as_ref().and_then(|placed| Transfer::of_call(call.nr.into(), &placed.args));
+        call.may_have_been_woken = transfer.is_some_and(|transfer| transfer.kind != TransferKind::Read)
+            && !procfs::is_asleep(task.tid());
+    }
+
+    /// Returns whether the thread has taken a signal whose stop has not been handled yet.
+    fn has_unreported_signal(&self) -> bool {
+        let stop = || Running::attached(self.tid).stopped().signal_info();
+        !self.is_parked() && stop().is_ok_and(|info| info.signo() != libc::SIGTRAP)
     }
 
     /// Makes a parked thread install the deputy's counterpart of one of the program's signal actions.
@@ -100,7 +115,13 @@ impl Thread {
         }
         if may_be_short {
             let in_call = Registers { orig_rax: nr, ..registers };
-            call.is_cut_short |= ShortCount::detect(self.pid, &in_call) == Some(ShortCount::Continue);
+            let mut siblings = cx.threads.of_process_mut(self.pid);
+            // A timeout, or a message with descriptors, ends a transfer early too.
+            if call.may_have_been_woken || siblings.any(|other| other.shadow.has_unreported_signal()) {
+                call.record_deadline(self.pid);
+                call.is_cut_short |= call.deadline.is_none_or(|deadline| !deadline.left().is_zero())
+                    && ShortCount::detect(self.pid, &in_call) == Some(ShortCount::Continue);
+            }
             return false;
         }
         // A FUSE server can reply with EINTR.
@@ -121,6 +142,7 @@ impl Thread {
         task: &Stopped,
         signal: i32,
     ) -> SignalDelivery {
+        cx.threads.of_process_mut(self.pid).for_each(|other| other.shadow.on_signal_of_sibling());
         let action = cx.processes.signal_action(self.pid, signal);
         // The trap after each call resets an ignored SIGTRAP to its default action, so emulate SIG_IGN here.
         if signal == libc::SIGTRAP && action.is_ignored() {
