@@ -176,10 +176,10 @@ impl Inputs {
             let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
             let is_unwritten = openat(CWD, link, flags, Mode::empty())
                 .is_ok_and(|file| lease::has_writers(file.as_fd()) == Ok(false));
-            let writes =
-                |map: &MapLine| map.shared && map.protection & PROT_WRITE != 0 && map.inode == stat.stx_ino;
+            // A mapping that is read-only now may have been written to.
+            let writes = |map: &MapLine| map.shared && map.inode == stat.stx_ino;
             let is_writer = |pid| procfs::maps(LocalPid::new(pid)).is_ok_and(|maps| maps.iter().any(writes));
-            !is_unwritten && procfs::pids().is_ok_and(|mut pids| pids.any(is_writer))
+            !is_unwritten && procfs::pids().map_or(true, |mut pids| pids.any(is_writer))
         };
         kind(stat) == FileType::RegularFile
             && *self
@@ -239,8 +239,6 @@ fn escape(path: &[u8]) -> Vec<u8> {
 }
 
 const WANTED: StatxFlags = StatxFlags::BASIC_STATS.union(StatxFlags::MNT_ID);
-
-const PROT_WRITE: u32 = libc::PROT_WRITE.cast_unsigned();
 
 /// The kernel's limit on the links in one lookup.
 const LINKS_MAX: usize = 40;
