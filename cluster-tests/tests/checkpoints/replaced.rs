@@ -17,9 +17,10 @@ pub(super) fn before_the_check() {
 
 fn a_job_notices_another_temporary_directory(lab: &mut Lab) {
     let shell = Shell::on_disk(lab, "temporary");
-    let ids = ["same-boot", "next-boot"].map(|name| {
+    let ids = [("same-boot", 0), ("next-boot", 0), ("unsaved", 40 << 20)].map(|(name, bytes)| {
         let script = format!(
-            "top=$PWD; mkdir /tmp/{name}; cd /tmp/{name}; echo kept >part; (cd $top; idle {name} 1); cat part"
+            "top=$PWD; mkdir /tmp/{name}; cd /tmp/{name}; echo kept >part; head -c {bytes} /dev/urandom >large; \
+             (cd $top; idle {name} 1); cat part"
         );
         let id = shell.submit(&format!("--cpus 0 -- sh -c '{script}'"));
         shell.pid(name);
@@ -35,6 +36,7 @@ fn a_job_notices_another_temporary_directory(lab: &mut Lab) {
         assert_eq!((shell.wait(id), shell.run(&format!("homing logs {id}"))), (0, "kept".into()));
     };
     replace_and_resume(lab, "same-boot", &ids[0]);
+    replace_and_resume(lab, "unsaved", &ids[2]);
     shut_down(lab);
     reboot(lab);
     wait_until(lab, "the files", || lab.node(1).read_file("/tmp/next-boot/part").is_ok());

@@ -67,7 +67,7 @@ struct Journal {
     /// The entries that have been created with all their files.
     #[serde(default)]
     whole: BTreeSet<SavedPath>,
-    /// The directories that have been created or filled. They stand for the saved ones.
+    /// The directories that have survived, or have been created or filled. They stand for the saved ones.
     #[serde(default)]
     directories: BTreeMap<SavedPath, Identity>,
 }
@@ -97,6 +97,12 @@ fn identity(found: &fs::Metadata) -> Identity {
 fn is_from_an_earlier_boot(found: &fs::Metadata) -> bool {
     let boot = Boot::start_unix_ms().map(Duration::from_millis);
     found.created().ok().zip(boot).is_some_and(|(birth, boot)| birth < UNIX_EPOCH + boot)
+}
+
+fn find_surviving_directory(path: &Path, inode: u64) -> Option<fs::Metadata> {
+    fs::symlink_metadata(path)
+        .ok()
+        .filter(|found| found.is_dir() && found.ino() == inode && is_from_an_earlier_boot(found))
 }
 
 /// The extent of the temporary files in one checkpoint.
@@ -282,10 +288,7 @@ impl Journal {
     fn find_replaced_directories(&self, tree: &Description, known: &Lacking) -> Lacking {
         let saved_at = UNIX_EPOCH + Duration::from_millis(tree.origin.unix_ms + 1);
         let is_replaced = |(path, inode): &(&SavedPath, u64)| {
-            let has_item = |entry: &&TemporaryEntry| {
-                path.as_path().starts_with(entry.path.as_path())
-                    && entry.items.iter().any(|item| entry.path_of(&item.path) == **path)
-            };
+            let contains_it = |entry: &&TemporaryEntry| path.as_path().starts_with(entry.path.as_path());
             let is_another = |entry: &TemporaryEntry, found: fs::Metadata| {
                 let is_new = found.created().is_ok_and(|birth| birth > saved_at);
                 let is_foreign = match self.directories.get(*path) {
@@ -293,12 +296,14 @@ impl Journal {
                     // A logout can delete the journal, so a restore may have created any entry that has not survived.
                     None => tree.origin.is_this_boot() || entry.is_born_after(&tree.origin) == Some(false),
                 };
+                let is_renamed =
+                    || !tree.origin.is_this_boot() && entry.has_been_renamed(path.as_path(), *inode);
                 found.is_dir()
-                    && is_foreign
                     && (is_new || found.ino() != *inode && tree.origin.is_this_boot())
+                    && (is_foreign || is_renamed())
             };
             !known.iter().any(|(other, _)| path.as_path().starts_with(other.as_path()))
-                && tree.temporary.iter().find(has_item).is_some_and(|entry| {
+                && tree.temporary.iter().find(contains_it).is_some_and(|entry| {
                     fs::symlink_metadata(path.as_path()).is_ok_and(|found| is_another(entry, found))
                 })
         };
@@ -356,6 +361,10 @@ impl Journal {
         lacking: &mut Lacking,
     ) -> Result<(), RestoreError> {
         let origin = &tree.origin;
+        for (path, inode) in tree.used_inodes() {
+            let survivor = find_surviving_directory(path.as_path(), inode);
+            self.directories.extend(survivor.map(|found| (path.clone(), identity(&found))));
+        }
         let entries = self.without_missing_guesses(&tree.temporary, origin, lacking);
         let guesses = tree.temporary.iter().filter(|entry| entry.guess.is_some());
         self.guesses.extend(guesses.map(|entry| (origin.started_unix_ms, entry.path.clone())));
@@ -639,6 +648,17 @@ impl TemporaryEntry {
         } else {
             vec![self.path.clone()]
         }
+    }
+
+    /// Returns whether a directory at or below the entry has survived a reboot, and the entry has another name now.
+    fn has_been_renamed(&self, directory: &Path, inode: u64) -> bool {
+        let entry = self.path.as_path();
+        let (Some(parent), Ok(below)) = (entry.parent(), directory.strip_prefix(entry)) else { return false };
+        let has_it = |other: fs::DirEntry| {
+            other.file_type().is_ok_and(|kind| kind.is_dir())
+                && find_surviving_directory(&other.path().join(below), inode).is_some()
+        };
+        fs::read_dir(parent).is_ok_and(|others| others.flatten().any(has_it))
     }
 
     /// Detects that a login or another job has created the directory again, as with `mkdir -p /tmp/$USER`.
