@@ -75,7 +75,10 @@ pub fn sources() -> PathBuf {
 }
 
 /// Returns the directory with the files of Slurm's packages, which nodes see at the same path.
-fn unpack_slurm() -> Result<PathBuf, LabError> {
+///
+/// # Errors
+/// Fails if the packages cannot be downloaded.
+pub fn unpack_slurm() -> Result<PathBuf, LabError> {
     static UNPACKING: Mutex<()> = Mutex::new(());
     let _only_thread = UNPACKING.lock();
     let (directory, script) = (programs_dir()?.join("slurm-packages"), sources().join("unpack.sh"));

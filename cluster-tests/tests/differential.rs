@@ -11,24 +11,29 @@
 //! them if `HOMING_WRITE_ANSWERS` is set.
 
 use std::path::PathBuf;
+use std::process::Command;
 use std::{env, fs, thread};
 
 use cluster_tests::harness::Tests;
 use cluster_tests::lab::{Backend, Lab, LabNode, User};
-use cluster_tests::slurm::{Scheduler, Site, sources};
+use cluster_tests::slurm::{Scheduler, Site, sources, unpack_slurm};
 use cluster_tests::support::is_full;
 
 pub(crate) fn add_tests(tests: Tests) -> Tests {
     let tests = tests.plain("slurm_refusals_are_few_and_documented", slurm_refusals_are_few_and_documented);
     let name = "homing_gives_slurms_answers";
-    let tests =
-        tests.on_if_installed(&["perl", "pgrep"], Backend::Namespaces, name, homing_gives_slurms_answers);
+    let tests = tests.on_if_installed(
+        &["parallel", "perl", "pgrep"],
+        Backend::Namespaces,
+        name,
+        homing_gives_slurms_answers,
+    );
     if !is_full() {
         return tests;
     }
     let name = "slurm_gives_its_recorded_answers";
     tests.on_if_installed(
-        &["perl", "pgrep", "apt-get"],
+        &["parallel", "perl", "pgrep", "apt-get"],
         Backend::Containers,
         name,
         slurm_gives_its_recorded_answers,
@@ -81,6 +86,12 @@ fn homing_gives_slurms_answers(backend: Backend) {
 }
 
 fn slurm_gives_its_recorded_answers(_: Backend) {
+    let pages = unpack_slurm().unwrap().join("share/man/man1");
+    let listed = Command::new("python3").arg(sources().join("manual_pages.py")).arg(pages).output().unwrap();
+    assert_eq!(
+        String::from_utf8_lossy(&listed.stdout),
+        include_str!("../../node-agent/slurm/manual-pages.txt")
+    );
     check_transcripts(&Lab::on_tmpfs(Backend::Containers, NODES).unwrap(), |node, name| {
         let site = Site::start(node, Scheduler::Slurm, CORES, gpus_for(name)).unwrap();
         let played = play(&site, node, name);
@@ -231,9 +242,19 @@ fn script_names() -> impl Iterator<Item = String> {
         .filter(|name| name.ends_with(".sh"))
 }
 
-const TRANSCRIPTS: [&str; NODES as usize] =
-    ["control", "differences", "queue", "sacct", "sbatch", "scripts", "srun"];
-const NODES: u8 = 7;
+const TRANSCRIPTS: [&str; NODES as usize] = [
+    "control",
+    "differences",
+    "findings",
+    "queue",
+    "sacct",
+    "sbatch",
+    "scripts",
+    "site_scripts",
+    "srun",
+    "steps",
+];
+const NODES: u8 = 10;
 const CORES: usize = 4;
 
 const SAME_CASES_MIN: usize = 60;

@@ -152,7 +152,7 @@ fn load_averages() -> String {
 
 type Measure = fn(&Bench) -> Result<Section>;
 
-const SECTIONS: [(&str, Measure); 35] = [
+const SECTIONS: [(&str, Measure); 36] = [
     ("computing", computing::section),
     ("calls", calls::section),
     ("spawn", spawn::section),
@@ -188,4 +188,5 @@ const SECTIONS: [(&str, Measure); 35] = [
     ("pools", workers::pools::section),
     ("slurm-sbatch", slurm::sbatch),
     ("slurm-squeue", slurm::squeue),
+    ("slurm-srun", slurm::srun),
 ];

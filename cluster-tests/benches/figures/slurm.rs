@@ -1,4 +1,4 @@
-//! Compares `sbatch` and `squeue` with Debian's Slurm. Each system has a container, and both have all of this machine's cores.
+//! Compares `sbatch`, `squeue` and `srun` with Debian's Slurm. Each system has a container, and both have all of this machine's cores.
 
 use std::thread;
 
@@ -55,6 +55,39 @@ pub(crate) fn squeue(bench: &Bench) -> Result<Section> {
     let [homing, slurm] = times;
     let row = Row::new(format!("listing {count} jobs"), Unit::Millis, homing).against("Slurm", &slurm);
     Ok(Section { name: "squeue, compared with Slurm", rows: vec![row.goal(Goal::AtMost(1.0))] })
+}
+
+/// Runs steps one after another, and passes output through one.
+pub(crate) fn srun(bench: &Bench) -> Result<Section> {
+    let (lab, count) = (Lab::on_tmpfs(Backend::Containers, 2)?, bench.pick(20, 200));
+    let (sites, bytes) = (start_both(&lab)?, bench.pick(100_000_000_u64, 1_000_000_000));
+    let in_job = |site: &Site<'_>, work: &str| -> Result<f64> {
+        let job = format!("#!/bin/bash\nstart=$EPOCHREALTIME; {work} && echo $start $EPOCHREALTIME");
+        Ok(elapsed_ms(site, &format!("sbatch -Q -W -o times <<'END' && cat times\n{job}\nEND"))?[0])
+    };
+    let steps = format!("for _ in {{1..{count}}}; do srun true || exit; done");
+    let [homing, slurm] = [&sites[0], &sites[1]].map(|site| in_job(site, &steps));
+    let row = Row::new(format!("{count} steps of `true`"), Unit::Millis, Sample::from_iter([homing?]));
+    let mut rows = vec![row.against("Slurm", &Sample::from_iter([slurm?])).goal(Goal::AtMost(1.0))];
+    for (what, source) in
+        [("lines", "yes 0123456789012345678901234567890123456789"), ("zeros", "cat /dev/zero")]
+    {
+        let writer = format!("sh -c '{source} | head -c {bytes}'");
+        let mut times = <[Sample; 2]>::default();
+        for _ in 0..bench.pick(1, 5) {
+            // The limit on data shows that the memory does not grow with the output.
+            times[0].push(in_job(&sites[0], &format!("ulimit -d 65536; srun {writer} >/dev/null"))?);
+            times[1].push(in_job(&sites[0], &format!("{writer} | cat >/dev/null"))?);
+        }
+        let [step, cat] = times;
+        let row = Row::new(
+            format!("{} MB of {what} through a step, in 64 MiB", bytes / 1_000_000),
+            Unit::Millis,
+            step,
+        );
+        rows.push(row.against("cat", &cat).goal(Goal::AtMost(2.0)));
+    }
+    Ok(Section { name: "srun, compared with Slurm", rows })
 }
 
 /// Starts homing on the first node, and Slurm on the second.

@@ -282,7 +282,7 @@ fn assert_each_step_once(output: &str) {
     assert!(count > 0 && output.lines().eq(expected), "{output}");
 }
 
-fn outlook(shell: &Shell<'_>, id: &str) -> Value {
+pub(super) fn outlook(shell: &Shell<'_>, id: &str) -> Value {
     serde_json::from_str::<Value>(&shell.run(&format!("homing show {id} --json"))).unwrap()["outlook"].take()
 }
 

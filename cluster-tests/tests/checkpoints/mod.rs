@@ -16,6 +16,7 @@ mod prepared;
 mod programs;
 pub(crate) mod reboots;
 mod replaced;
+mod scratch;
 mod settings;
 mod temporary;
 mod upgrades;
@@ -100,6 +101,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             "what_another_version_has_saved_continues",
             upgrades::from_another_version,
         )
+        .on_namespaces("a_scratch_directory_lasts_as_long_as_its_task", scratch::lasts_as_long_as_its_task)
         .on_namespaces("a_saved_job_keeps_its_code", long_jobs::through_an_upgrade)
         .on_namespaces("jobs_wait_for_a_late_mount", long_jobs::with_a_late_mount)
         .on_namespaces("name_services_are_no_obstacle", long_jobs::with_name_services)

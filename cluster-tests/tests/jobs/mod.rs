@@ -170,6 +170,7 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
     let tests = guest_memory::add_tests(tests);
     let tests = slurm_commands::clients::add_tests(tests);
     let tests = slurm_commands::expansion::add_tests(tests);
+    let tests = slurm_commands::steps::add_tests(tests);
     let name = "scripts_run_with_their_directives";
     let tests = on_backends(tests, &[], name, scripts::scripts_run_with_their_directives);
     let name = "a_stopped_job_handles_its_sigterm";

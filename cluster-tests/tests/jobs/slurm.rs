@@ -34,14 +34,14 @@ pub(crate) fn a_slurm_script_gets_slurms_variables(backend: Backend) {
 
     // A job that a task submits does not take that task's index for its own.
     let script = "#SBATCH -o inner.out\n# $SLURM_COMMENT\nSLURM_OWN=1\n: $SLURM_OWN $SLURM_JOBID $MY_SLURM_X $SLURM_GIVEN\n\
-                  echo \"[$HOMING_TASK$SLURM_ARRAY_TASK_ID${SLURM_MEM_PER_NODE:-}${SLURM_TMPDIR}]\"\n";
+                  echo \"[$HOMING_TASK$SLURM_ARRAY_TASK_ID${SLURM_MEM_PER_NODE:-}${SLURM_SCRATCH}]\"\n";
     session.write("inner.sh", script);
     let submit =
         format!("{} submit --wait --sbatch --env SLURM_GIVEN=1 inner.sh", homing().unwrap().display());
     let line = format!("env HOMING_TASK=3 SLURM_ARRAY_TASK_ID=3 SLURM_MEM_PER_NODE=2 {submit}");
     let warnings = stderr(&session.run_as(session.user, &line));
     assert!(
-        warnings.contains("uses SLURM_ARRAY_TASK_ID, SLURM_MEM_PER_NODE, SLURM_TMPDIR, which"),
+        warnings.contains("uses SLURM_ARRAY_TASK_ID, SLURM_MEM_PER_NODE, SLURM_SCRATCH, which"),
         "{warnings}"
     );
     assert_eq!(session.read_file("inner.out"), "[]\n");

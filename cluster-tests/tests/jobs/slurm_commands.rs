@@ -8,6 +8,7 @@ use crate::jobs::session::UserSession;
 
 pub(crate) mod clients;
 pub(crate) mod expansion;
+pub(crate) mod steps;
 
 /// A user whose `PATH` has the links.
 struct SlurmUser(UserSession);

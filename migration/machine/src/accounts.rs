@@ -132,6 +132,12 @@ pub fn look_up_groups(uid: u32) -> Vec<u32> {
     query_blocking(|query| GROUPS_OF_USER.get(query, &uid)).unwrap_or_else(|NoAnswer| files::groups_of(uid))
 }
 
+/// Returns the group's name, or the gid as text if the group has no name on this machine.
+#[must_use]
+pub fn look_up_group_name(gid: u32) -> String {
+    query_blocking(|query| GROUP_BY_ID.get(query, &gid)).ok().flatten().unwrap_or_else(|| gid.to_string())
+}
+
 /// A user's entry in the user database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Account {
@@ -168,8 +174,8 @@ fn is_member(query: &mut Query, uid: u32, group: &str) -> bool {
 }
 
 fn is_group_allowed(query: &mut Query, uid: u32, gid: u32) -> Result<bool, NoAnswer> {
-    let (groups, exists) = (GROUPS_OF_USER.get(query, &uid), GROUP_EXISTS.get(query, &gid));
-    Ok(groups?.contains(&gid) || (gid != 0 && !exists?))
+    let (groups, name) = (GROUPS_OF_USER.get(query, &uid), GROUP_BY_ID.get(query, &gid));
+    Ok(groups?.contains(&gid) || (gid != 0 && name?.is_none()))
 }
 
 static USER_BY_ID: Cache<u32, Option<Account>> = Cache::new(read_user);
@@ -180,8 +186,8 @@ static USER_BY_NAME: Cache<String, Option<Account>> =
 static GROUP_BY_NAME: Cache<String, Option<u32>> =
     Cache::new(|name| Ok(found(Group::from_name(&name))?.map(|group| group.gid.as_raw())));
 
-static GROUP_EXISTS: Cache<u32, bool> =
-    Cache::new(|gid| Ok(found(Group::from_gid(Gid::from_raw(gid)))?.is_some()));
+static GROUP_BY_ID: Cache<u32, Option<String>> =
+    Cache::new(|gid| Ok(found(Group::from_gid(Gid::from_raw(gid)))?.map(|group| group.name)));
 
 static GROUPS_OF_USER: Cache<u32, Vec<u32>> = Cache::new(read_login_groups);
 

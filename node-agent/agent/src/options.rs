@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use jobs::scratch::ScratchSettings;
 use machine::config::{NodeDirs, UdpPortRange};
 use ports::users::TrustRule;
 use protocol::api::AgentSettings;
@@ -40,6 +41,8 @@ pub struct AgentOptions {
     pub shutdown_timeout: Duration,
     /// How long tasks wait for missing files after a reboot.
     pub boot_patience: Duration,
+    /// Where tasks get their scratch directories.
+    pub scratch: std::sync::Arc<ScratchSettings>,
     /// Resources that are not offered to guest processes.
     pub withheld_resources: WithheldResources,
     /// Load-balancing settings.

@@ -262,6 +262,10 @@ fn run_agent(common: &CommonArgs) -> Result<(), Failure> {
         trusted_port_users: args.port_users,
         lease_s: args.lease,
         shutdown_timeout: std::time::Duration::from_secs(args.shutdown_timeout.into()),
+        scratch: std::sync::Arc::new(::jobs::scratch::ScratchSettings {
+            base: std::path::absolute(&args.scratch_dir).unwrap_or(args.scratch_dir),
+            is_tmpdir: args.scratch_is_tmpdir,
+        }),
         boot_patience: std::time::Duration::from_secs(args.boot_patience.into()),
         withheld_resources: WithheldResources {
             hidden_cpu_flags: args.without_cpu,

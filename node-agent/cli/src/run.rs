@@ -66,7 +66,7 @@ fn switch_variables(no_file_cache: bool, no_recovery: bool) -> impl Iterator<Ite
 
 fn become_program(common: &CommonArgs, args: &RunArgs) -> Failure {
     let prepared = run_verb(common, async {
-        let mut variables = cores::variables(common, args.cores).await?;
+        let mut variables = cores::variables(common, args.cores, args.no_makeflags).await?;
         variables.extend(switch_variables(args.no_file_cache, args.no_recovery));
         register_run(common, args).await?;
         Ok(variables)

@@ -86,7 +86,7 @@ impl Command {
         use queue::Command::{
             AwaitHome, Cancel, CancelWaiting, CheckpointChecked, Claim, ClaimWithMemory, Configure,
             DeclareDevices, Ended, GuestCpu, Hold, MoveMemory, Resume, Started, Submit, SuspendRefused,
-            Suspended, Unclaim, Update, UsedStoredScript,
+            Suspended, Unclaim, Update, UsedSteps, UsedStoredScript,
         };
         // There is no wildcard, so that a new command does not compile without a format.
         match self {
@@ -96,7 +96,7 @@ impl Command {
             {
                 StorageFormat::V4
             }
-            Command::Queue(CheckpointChecked { .. }) => StorageFormat::V4,
+            Command::Queue(CheckpointChecked { .. } | UsedSteps { .. }) => StorageFormat::V4,
             Command::Queue(Configure(changes)) => queue::SettingChange::required_format(changes),
             Command::Queue(
                 UsedStoredScript { .. }

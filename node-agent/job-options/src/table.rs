@@ -128,10 +128,13 @@ pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
             )
             .scontrol(&["StartTime"], clock::EXAMPLES, |text| clock::parse(text, unix_ms(), true).map(JobChange::Begin))
             .shown(|job| job.details.begin_unix_ms.map(clock::format));
-        /// Start after these jobs have succeeded; if one fails, this job is cancelled
+        /// Start after these jobs, or tasks such as 71_3, have succeeded; if one fails, this job is cancelled
         list("after JOB", values::parse_job, |job| &mut job.after)
             .slurm("dependency:d=", slurm::dependencies).only_for(WholeJob)
-            .shown(|job| Some(job.request?.after.iter().join(",")));
+            .shown(|job| {
+                let request = job.request?;
+                Some(request.after.iter().map(u64::to_string).chain(request.conditions.iter().map(ToString::to_string)).join(","))
+            });
         /// Start after these jobs have finished, whether or not they succeeded
         list("after-any JOB", values::parse_job, |job| &mut job.after_any)
             .shown(|job| {
@@ -172,10 +175,13 @@ pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
         /// Retry a failed task up to this many times
         flag("retries N", Amount, |text| parse_at_most(text, RETRIES_MAX), |job, n| job.spec.retries = n)
             .shown(|job| Some(job.request?.retries).filter(|count| *count > 0).map(|n| n.to_string()));
+        /// Cancel the waiting tasks of an array once this many have failed; the running ones finish
+        flag("max-fails N", Amount, parse_positive, |job, count| job.spec.options.newer.failures_max = Some(count))
+            .shown(|job| job.request?.failures_max.map(|count| count.to_string()));
         /// Save each running task this often, such as 30m. After a loss it continues at its home from there, with its open
         /// outputs cut back. This implies --restart always, and like that declares that the job may repeat work
         flag("checkpoint-every TIME", Amount, parse_duration_with_unit, |job, interval| {
-            (job.spec.options.checkpoint_interval_ms, job.spec.restart) = (Some(to_ms(interval)), Restart::Always);
+            (job.spec.options.newer.checkpoint_interval_ms, job.spec.restart) = (Some(to_ms(interval)), Restart::Always);
         })
             .shown(|job| job.request?.checkpoint_interval_ms.map(job.units.ms));
         /// Whether to restart a task that was lost with its home or guest node: `always` or `never`. A restart may repeat
@@ -229,6 +235,10 @@ pub static OPTIONS: LazyLock<Vec<JobOption>> = LazyLock::new(|| {
 
 fn parse_count(text: &str) -> Result<u32, values::ValueError> {
     parse_at_most(text, u32::MAX)
+}
+
+fn parse_positive(text: &str) -> Result<u32, std::num::ParseIntError> {
+    text.parse().map(std::num::NonZero::<u32>::get)
 }
 
 fn parse_priority(text: &str) -> Result<u8, values::ValueError> {

@@ -71,6 +71,8 @@ pub struct NodeCapacity {
     pub memory: TaskMemory,
     /// Number of tasks whose home is this node.
     pub tasks: usize,
+    /// Whether one of them has the node to itself.
+    pub has_exclusive_task: bool,
     /// Programs whose running tasks have turned out to be unable to migrate away from this node.
     pub immobile_programs: Vec<CommandHash>,
     /// Cores reserved by the running tasks that cannot migrate away from this node.
@@ -96,6 +98,7 @@ impl NodeCapacity {
             cores_free: i64::from(resources.cores),
             memory: TaskMemory::default(),
             tasks: 0,
+            has_exclusive_task: false,
             immobile_programs: Vec::new(),
             immobile_task_cores: 0,
             devices: BTreeMap::new(),
@@ -107,7 +110,18 @@ impl NodeCapacity {
     fn accepts_tasks(&self, spec: &JobSpec) -> bool {
         let is_open =
             !self.resources.refuses_guests || matches!(&spec.home, Home::Node(name) if *name == self.name);
-        is_open && self.can_run_tasks_locally(spec)
+        (is_open || self.is_exclusive_node_of(spec))
+            && !self.has_exclusive_task
+            && self.can_run_tasks_locally(spec)
+    }
+
+    fn is_exclusive_node_of(&self, spec: &JobSpec) -> bool {
+        spec.options.newer.exclusive_node.as_ref() == Some(&self.name)
+    }
+
+    /// Returns whether no task runs here, and none has been counted against the node's cores.
+    fn is_empty(&self) -> bool {
+        self.tasks == 0 && self.cores_free >= i64::from(self.resources.cores)
     }
 
     /// Returns whether a task that needs `cores_together` on one node could use this one if it were idle.
@@ -126,6 +140,9 @@ impl NodeCapacity {
 /// # Errors
 /// Returns why that node is excluded or too small for the job, which then gets any home.
 pub fn default_home(spec: &JobSpec, origin: &NodeCapacity, nodes: &[NodeCapacity]) -> Result<Home, String> {
+    if spec.is_exclusive() {
+        return Ok(Home::Any);
+    }
     let reasons = unmet_requirements(spec, cores_together(spec, nodes), origin);
     if reasons.is_empty() { Ok(Home::Node(origin.name.clone())) } else { Err(reasons.join(", ")) }
 }
@@ -192,6 +209,10 @@ fn choose_home_ignoring_cores(spec: &JobSpec, nodes: &[NodeCapacity]) -> Result<
         Err(WaitReason::HomeUnreachable(home))
     } else if node.is_drained {
         Err(WaitReason::HomeDrained(home))
+    } else if node.has_exclusive_task {
+        Err(WaitReason::HomeIsExclusive(home))
+    } else if spec.is_exclusive() && !node.is_empty() {
+        Err(WaitReason::NoEmptyNode)
     } else if node.tasks >= TASKS_PER_HOME_MAX {
         Err(WaitReason::HomeAtTaskLimit { home, tasks: node.tasks })
     } else if node.resources.is_disk_failing {
@@ -217,6 +238,7 @@ fn choose_any_home(spec: &JobSpec, nodes: &[NodeCapacity]) -> Result<NodeId, Wai
     };
     let needed_bytes = spec.memory_bytes;
     require(&|node| node.accepts_tasks(spec) && node.tasks < TASKS_PER_HOME_MAX, WaitReason::NoOpenNode)?;
+    require(&|node| !spec.is_exclusive() || node.is_empty(), WaitReason::NoEmptyNode)?;
     let together = cores_together(spec, nodes);
     require(&|node| node.resources.cores >= together, WaitReason::NoNodeWithCores(spec.cpus))?;
     require(&|node| node.memory_free_bytes() >= needed_bytes, WaitReason::NoNodeWithMemory(needed_bytes))?;
@@ -230,7 +252,9 @@ fn choose_any_home(spec: &JobSpec, nodes: &[NodeCapacity]) -> Result<NodeId, Wai
     }
     suitable.retain(|node| node.check_cores_left_by_immobile(spec).is_ok());
     // Do not rank by free memory: every node sees different values, and all must choose the same home.
-    let best = suitable.iter().max_by_key(|node| (node.cores_free, Reverse(node.id)));
+    let is_preferred =
+        |node: &NodeCapacity| node.is_exclusive_node_of(spec) != spec.options.newer.prefers_other_node;
+    let best = suitable.iter().max_by_key(|node| (is_preferred(node), node.cores_free, Reverse(node.id)));
     best.map(|node| node.id).ok_or(WaitReason::AllFullOfImmobileTasks)
 }
 

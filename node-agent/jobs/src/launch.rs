@@ -108,7 +108,8 @@ impl Launch {
 /// must not inherit it.
 #[must_use]
 pub fn is_task_variable(name: &str) -> bool {
-    name == TASK_INDEX_ENV || name.starts_with("HOMING_RESOURCE_")
+    [TASK_INDEX_ENV, crate::program::login::REQUEST_VARIABLE].contains(&name)
+        || name.starts_with("HOMING_RESOURCE_")
 }
 
 /// Converts the failure to start a job's program into the attempt's result, as the job queue stores it.

@@ -30,6 +30,8 @@ pub enum Stream {
     Out,
     /// Standard error.
     Err,
+    /// The [lines of its steps](crate::steps), which can be fetched in the same way. Only release 0.4.0 and later know it.
+    Steps,
 }
 
 impl Stream {
@@ -42,6 +44,7 @@ impl Stream {
         match self {
             Stream::Out => "standard output",
             Stream::Err => "standard error",
+            Stream::Steps => "steps",
         }
     }
 
@@ -49,6 +52,7 @@ impl Stream {
         match self {
             Stream::Out => dir.join(format!("stdout.{extension}")),
             Stream::Err => dir.join(format!("stderr.{extension}")),
+            Stream::Steps => dir.join(format!("steps.{extension}")),
         }
     }
 

@@ -45,7 +45,12 @@ impl ShortTaskStreak {
         // two homes of one job would each wait for the other's.
         let has_limit = job.spec.array.as_ref().is_none_or(|array| array.max_concurrent().is_some())
             || CapKind::ALL.into_iter().any(|kind| queue.settings().cap(job.owner.uid, kind).is_some());
-        let is_suitable = !has_limit && !job.spec.needs_devices() && job.spec.home != Home::Any;
+        let has_conditions = job.has_conditions_by_task() || job.spec.options.newer.failures_max.is_some();
+        let is_suitable = !has_limit
+            && !has_conditions
+            && !job.spec.is_exclusive()
+            && !job.spec.needs_devices()
+            && job.spec.home != Home::Any;
         (is_short && is_alone && is_suitable && queue.format() >= StorageFormat::V2).then_some(job)
     }
 }

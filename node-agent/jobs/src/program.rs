@@ -22,11 +22,13 @@ use transport::wire;
 
 use crate::launch::{Launch, failure_to_attempt_end};
 use crate::limits;
+use crate::scratch::TaskDirectory;
 use crate::script::AttemptScript;
 use crate::slurm::TASK_PID_VARIABLE;
 use crate::start::exec_failure;
 
 pub mod gate;
+pub mod login;
 mod streams;
 
 /// The hidden subcommand that starts the program of an interactive job and relays its streams. It is also the command name
@@ -120,6 +122,8 @@ fn become_owner(launch: &Launch, out: OwnedFd, err: OwnedFd) -> Result<(), Failu
     let dir = Path::new(OsStr::from_bytes(&launch.setting.dir));
     let entered = PathFd::locate(dir).and_then(|dir| Ok(rustix::process::fchdir(dir)?));
     entered.map_err(setup_failure(format!("cannot enter {}", dir.display())))?;
+    let created = TaskDirectory::of(launch).map_or(Ok(()), |directory| directory.create());
+    created.map_err(setup_failure("cannot create its scratch directory"))?;
     streams::redirect_standard_streams(launch, out, err)
 }
 
@@ -146,7 +150,12 @@ fn exec_program(launch: &Launch, command: &[OsBytes]) -> Failure {
         return Failure::new(ExitCode::NotStarted, "cannot run", "no program was given");
     };
     let text = |bytes: &[u8]| OsStr::from_bytes(bytes).to_owned();
-    let env = launch.setting.env.iter().map(|(key, value)| (text(key), text(value)));
+    let mut env: Vec<_> = launch.setting.env.iter().map(|(key, value)| (text(key), text(value))).collect();
+    if let Some(directory) = TaskDirectory::of(launch).map(|directory| directory.enter(&mut env))
+        && let Err(error) = login::add_environment(&mut env, &directory)
+    {
+        return setup_failure("cannot read its login environment")(error);
+    }
     let pid = launch.setting.has_slurm_variables.then(|| (TASK_PID_VARIABLE, std::process::id().to_string()));
     let mut command = match &launch.options.console_port {
         Some(port) => {

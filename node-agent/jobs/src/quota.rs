@@ -106,6 +106,7 @@ impl DiskQuota {
             if is_finished && cached.is_none() {
                 // The queue ends a suspended task without its home.
                 record.remove_all_checkpoints();
+                record.discard_task_directory();
             }
             let size = cached.unwrap_or_else(|| measure_record(record.dir()));
             let checkpoint_bytes =

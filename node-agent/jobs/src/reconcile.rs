@@ -17,6 +17,7 @@ use machine::user_process::PinnedProcess;
 use rustix::io::Errno;
 use rustix::process::Signal;
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 use transport::NodeId;
 
 use crate::devices::{self, Gpus};
@@ -24,6 +25,7 @@ use crate::end_report::EndReport;
 use crate::launch::failure_to_attempt_end;
 use crate::parent::starter::{JobParent, ParentStarter};
 use crate::record::{AttemptProgress, FinalStatus, RecordState, StartedProcess, TaskRecord};
+use crate::scratch::ScratchSettings;
 use crate::slurm::HomeNames;
 use crate::step::{AttemptAction, DesiredState, next_action};
 use crate::{owner, propose, tree};
@@ -56,6 +58,8 @@ pub struct AttemptReconciler {
     pub node: NodeId,
     /// The names of this node and its cluster.
     pub names: Arc<HomeNames>,
+    /// Where the attempt gets its scratch directory.
+    pub scratch: Arc<ScratchSettings>,
     /// Provides the process that supervises the attempt.
     pub starter: ParentStarter,
     /// Path of the agent's socket.
@@ -214,7 +218,10 @@ impl AttemptReconciler {
                 (AttemptAction::RecordEnd(end), _) => self.record_end(state, end).await?,
                 (AttemptAction::ReportEnd(end), _) => {
                     *leftovers = self.stop_unwanted_descendants(&state, desired).await?;
-                    self.report_end(self.end_report(&state, end), &state, end_reports).await?;
+                    let (end, has_steps) = self.close_task_directory(end).await?;
+                    let is_empty = !has_steps
+                        && matches!(state, RecordState::Ended(FinalStatus { leaves_nothing: true, .. }));
+                    self.report_end(self.end_report(&state, end), is_empty, end_reports).await?;
                     // A cancellation or requeue may have been committed just before, while the task still counted as running.
                     if let Some(started) = leftovers.take_if(|_| self.is_unwanted()) {
                         stop_attempt(&self.record, &started).await;
@@ -308,6 +315,25 @@ impl AttemptReconciler {
         Ok(Some(started))
     }
 
+    /// Removes the private directory of an attempt that has ended. Returns its result, which is no success if a step was
+    /// refused, and whether its steps are in its record.
+    async fn close_task_directory(&self, end: AttemptEnd) -> Result<(AttemptEnd, bool), ReconcileError> {
+        let (ledger, removal) =
+            self.access_record("remove its scratch directory", TaskRecord::close_task_directory).await?;
+        if let Some(removal) = removal {
+            let status = tokio::process::Command::from(removal).status();
+            if !timeout(REMOVAL_TIMEOUT, status).await.is_ok_and(|status| status.is_ok_and(|it| it.success()))
+            {
+                tracing::warn!("job {}: its scratch directory is not removed yet", self.task);
+            }
+        }
+        let (task, attempt, node, has_steps) = (self.task, self.attempt, self.node, !ledger.lines.is_empty());
+        if has_steps && self.cluster.format() >= StorageFormat::V4 {
+            self.propose_update(Command::UsedSteps { task, attempt, node }).await?;
+        }
+        Ok((if ledger.has_refusal && end.is_success() { AttemptEnd::Exit(1) } else { end }, has_steps))
+    }
+
     /// Returns the command that reports the end of the attempt, with its usage and claim if the cluster can store them.
     fn end_report(&self, state: &RecordState, end: AttemptEnd) -> Command {
         let at_home = if let RecordState::Ended(status) = state { status.usage } else { None };
@@ -370,7 +396,7 @@ impl AttemptReconciler {
     async fn report_end(
         &self,
         command: Command,
-        state: &RecordState,
+        is_record_empty: bool,
         end_reports: oneshot::Sender<EndReport>,
     ) -> Result<(), ReconcileError> {
         let (reply, outcome) = oneshot::channel();
@@ -379,7 +405,7 @@ impl AttemptReconciler {
         let dropped = |_| ReconcileError::NotCommitted("the agent is shutting down".into());
         let is_accepted = self.is_accepted(outcome.await.map_err(dropped)?)?;
         if is_accepted
-            && matches!(state, RecordState::Ended(FinalStatus { leaves_nothing: true, .. }))
+            && is_record_empty
             && let Err(error) =
                 self.access_record("remove its record", TaskRecord::replace_with_empty_marker).await
         {
@@ -414,7 +440,7 @@ impl AttemptReconciler {
             tree::kill_after(started, Duration::ZERO).await;
         }
         // A rollback is numbered after the last suspension, and the queue would refuse a number that it has.
-        if !self.is_job_current && self.job.spec.options.checkpoint_interval_ms.is_some() {
+        if !self.is_job_current && self.job.spec.options.newer.checkpoint_interval_ms.is_some() {
             return Err(ReconcileError::NotCommitted("this node has not caught up with it yet".into()));
         }
         let progress =
@@ -492,3 +518,6 @@ fn is_disk_failure(error: &io::Error) -> bool {
 
 /// How often an attempt looks again for a path that may yet be mounted.
 const LATE_PATH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long a task's end waits for the removal of its files, which goes on afterwards.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);

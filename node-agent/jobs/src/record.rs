@@ -68,6 +68,7 @@ use crate::usage::HomeUsage;
 mod code;
 mod periodic;
 mod started;
+mod steps;
 mod suspension;
 mod updates;
 
@@ -279,6 +280,8 @@ impl TaskRecord {
         if self.is_empty_marker() {
             return fs::remove_file(&self.dir);
         }
+        // Nothing else has its name.
+        self.discard_task_directory();
         // Rename first, so that no reader mistakes partly removed output for the complete output.
         let old = self.dir.with_added_extension(REMOVED_EXTENSION);
         remove_dir_if_exists(&old)?;

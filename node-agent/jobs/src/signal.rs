@@ -3,7 +3,7 @@
 //! The tree can contain processes of other users, started through `sudo` or `su`. The owner may not signal those
 //! although the agent could, so each signal is sent with the owner's ID, and the kernel decides.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::time::Instant;
 
 use cluster::queue::SignalTarget;
@@ -84,8 +84,10 @@ pub fn send_to(
         return send(started, signal, sender_uid, since);
     }
     let all = tree::task_processes(started, since);
-    let launchers: HashSet<u32> =
-        all.iter().filter(|process| process.comm == STEP_LAUNCHER_NAME).map(|process| process.pid).collect();
+    let is_launcher =
+        |process: &&Process| [STEP_LAUNCHER_NAME, STEP_SUPERVISOR_NAME].contains(&process.comm.as_str());
+    let launchers: HashMap<u32, u32> =
+        all.iter().filter(is_launcher).map(|process| (process.pid, process.parent)).collect();
     let first = all.iter().find(|process| started.is_same_process(process));
     let program = match first.filter(|first| first.comm == CONSOLE_SUBCOMMAND) {
         Some(console) => all.iter().find(|process| process.parent == console.pid),
@@ -95,10 +97,14 @@ pub fn send_to(
     let selected = all.iter().filter(|process| match target {
         // A launcher passes on no signal from homing, and after `exec srun` it is the program.
         SignalTarget::Shell => {
-            Some(process.pid) == program
-                || Some(process.parent) == program && launchers.contains(&process.parent)
+            let is_of_program = |launcher: &u32| {
+                program.is_some_and(|pid| {
+                    launchers.contains_key(&pid) && [process.parent, *launcher].contains(&pid)
+                })
+            };
+            Some(process.pid) == program || launchers.get(&process.parent).is_some_and(is_of_program)
         }
-        SignalTarget::Steps => launchers.contains(&process.parent),
+        SignalTarget::Steps => launchers.contains_key(&process.parent),
         SignalTarget::Children | SignalTarget::All => {
             Some(process.pid) != program && !started.is_same_process(process)
         }
@@ -116,8 +122,11 @@ pub fn send_to(
         .try_for_each(|process| tree::signal_process_as(acting_uid(process), process, signal))?)
 }
 
-/// The command name (`comm`) of the process whose children are the steps of a task.
+/// The command name (`comm`) of a process that starts a step.
 pub const STEP_LAUNCHER_NAME: &str = "srun";
+
+/// That of its child, whose children are the step's ranks.
+pub const STEP_SUPERVISOR_NAME: &str = "homing-step";
 
 /// Returns whether a process is the recorded fork of the job's parent, which has yet to switch to the job's owner.
 fn is_about_to_exec(started: &StartedProcess, process: &Process) -> bool {

@@ -18,7 +18,12 @@ impl NewJob {
             Failure::new(ExitCode::Usage, "cannot submit", error).with_advice("shorten it, or split the job")
         };
         DEPENDENCIES
-            .check(self.after.len() + self.after_any.len() + self.spec.after.len())
+            .check(
+                self.after.len()
+                    + self.after_any.len()
+                    + self.spec.after.len()
+                    + self.spec.options.newer.conditions.len(),
+            )
             .map_err(refuse)?;
         self.spec.check_limits().map_err(refuse)?;
         check_texts(&self.spec)

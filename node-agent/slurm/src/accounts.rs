@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use machine::exit::Failure;
 
-use crate::getopt::{Arguments, OptionTable};
+use crate::interface::SSHARE;
 use crate::refusal;
 
 pub(crate) fn run_sacctmgr(args: &[OsString]) -> Result<(), Failure> {
@@ -20,12 +20,9 @@ pub(crate) fn run_sacctmgr(args: &[OsString]) -> Result<(), Failure> {
 
 /// Accepts only the form that scripts use. A person would take an empty list for the usage.
 pub(crate) fn run_sshare(args: Vec<OsString>) -> Result<(), Failure> {
-    let options = Arguments::new(SSHARE_OPTIONS, args).only_options()?;
+    let options = SSHARE.options(args)?;
     match options.iter().any(|given| given.name == "noheader") {
         true => Ok(()),
         false => Err(refusal("homing has no accounts; for the usage of each user, see `homing queue show`")),
     }
 }
-
-const SSHARE_OPTIONS: OptionTable =
-    "accounts:A= all:a format:o= noheader:n parsable:p parsable2:P Users:U users:u=";

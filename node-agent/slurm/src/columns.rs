@@ -91,9 +91,9 @@ impl<R> Layout<R> {
         Ok(Layout::new(prefix, columns.collect::<Result<_, String>>()?))
     }
 
-    /// Parses a format such as `JobID:.8,Name:|`. The error is the unknown field.
+    /// Parses a format such as `JobID:.8,Name:|`, and skips empty items as Slurm does. The error is the unknown field.
     fn with_names(fields: &'static [Field<R>], format: &str) -> Result<Layout<R>, String> {
-        let columns = format.split(',').map(|part| {
+        let columns = format.split(',').filter(|part| !part.is_empty()).map(|part| {
             let (name, size) = part.split_once(':').unwrap_or((part, "20"));
             let (is_right_aligned, width, suffix) = split_width(size);
             let field = fields.iter().find(|field| field.name.eq_ignore_ascii_case(name)).ok_or(name)?;
@@ -194,6 +194,7 @@ mod tests {
     fn columns_are_cut_and_padded() {
         assert_eq!(line(Layout::with_letters(FIELDS, "x%.5i %2j."), "abc"), "x  7_1 ab.\n");
         assert_eq!(line(Layout::with_names(FIELDS, "jobid:4,Name:|"), "abc"), "7_1 abc|\n");
+        assert_eq!(line(Layout::with_names(FIELDS, "JobID:|,,Name:|,"), "abc"), "7_1|abc|\n");
         assert_eq!(Layout::with_letters(FIELDS, "%i %5z").err().unwrap(), "%5z");
     }
 

@@ -24,6 +24,7 @@ fn command_lines_survive_fuzzing() {
         "scancel -b -s USR1 -t PENDING --me 7 8_[1-3]",
         "scontrol hold 7 8_[1,5-9]",
         "scontrol -o show job 7,8_[1-2]",
+        "scontrol -o show part main",
         "scontrol update JobId=7 TimeLimit=1-2:03 StartTime=noon NumCPUs=2 MinMemoryNode=1.5G",
         "scontrol show hostnames a,n[09-10,7]x",
         "sbatch -a 1,2,5-9%2 -d afterok:1:2,singleton -w n[1-2] --gres=gpu:a100:2 --mem=1G -o %x.%3a --signal=B:USR1@9",
@@ -63,7 +64,7 @@ fn script_headers_survive_fuzzing() {
     target.extreme_inputs(extreme).dictionary(WORDS).run(|input| {
         let directives = Directives::find(input, "#SBATCH");
         let skimmed = expand_job(&batch::skim(&directives.lines));
-        let applied = Request::read(input).map(|request| expand_job(&request.job));
+        let applied = Request::read(input, &[]).map(|request| expand_job(&request.job));
         let others = (skimmed, batch::script::interpreter(input).len(), directives.warnings().count());
         Outcome::from_result(&applied.map(|size| (size, others)).map_err(|failure| failure.code))
     });
@@ -143,6 +144,7 @@ fn capacity() -> ClusterCapacity {
         free_cores,
         memory_bytes: 1 << 30,
         devices: [("gpu".to_owned(), 1)].into(),
+        devices_held: [("gpu".to_owned(), 1)].into(),
     };
     ClusterCapacity { name: "lab".into(), nodes: vec![node(1), node(2)], rules: Default::default() }
 }

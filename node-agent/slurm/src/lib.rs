@@ -1,6 +1,6 @@
 //! Slurm's commands, as clients of the agent. They follow Slurm 22.05.
 //!
-//! A command implements an option, accepts it because it cannot change a result, or refuses it by name.
+//! A command implements an option, accepts it because it cannot change a result, or refuses it by name. `interface/table.rs` says which.
 
 #![forbid(unsafe_code)]
 
@@ -9,6 +9,7 @@ pub mod batch;
 mod columns;
 #[cfg(test)]
 mod fuzz;
+mod interface;
 mod output;
 mod sacct;
 mod sbatch;
@@ -23,15 +24,17 @@ mod task_text;
 use std::ffi::OsString;
 use std::io::Write;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use job_options::slurm::{clock, getopt, values};
 use machine::exit::{ExitCode, Failure};
 use nix::sys::signal::{SigSet, Signal};
 use output::print;
+use protocol::api::job_client::JobClient;
 use transport::escape;
 
 pub use scontrol::parse_changes;
-pub use srun::options::Step;
+pub use srun::options::{Step, StepError};
 
 /// The names of the commands.
 pub const COMMANDS: [&str; 9] =
@@ -39,9 +42,12 @@ pub const COMMANDS: [&str; 9] =
 
 /// Runs one of the [`COMMANDS`] with the agent at `socket` and its ports below `ports_root`, and returns its exit status.
 pub async fn run(command: &str, args: Vec<OsString>, socket: &Path, ports_root: &Path) -> u8 {
+    let interface = interface::ALL.into_iter().find(|interface| interface.command == command);
     let result = match (command, args.first().and_then(|first| first.to_str())) {
         (_, Some("-V" | "--version")) => print(&format!("slurm {INTERFACE_VERSION}\n")).map(|()| 0),
-        (_, Some("--help" | "--usage")) => print(&help(command)).map(|()| 0),
+        (_, Some(first)) if let Some(interface) = interface.filter(|it| it.asks_for_help(first)) => {
+            print(&interface.help()).map(|()| 0)
+        }
         ("sbatch", _) => sbatch::run(args, socket).await,
         ("srun", _) => srun::run(args, socket, ports_root).await,
         ("sacctmgr", _) => accounts::run_sacctmgr(&args).map(|()| 0),
@@ -55,18 +61,25 @@ pub async fn run(command: &str, args: Vec<OsString>, socket: &Path, ports_root: 
     };
     result.unwrap_or_else(|failure| {
         report(command, &failure);
-        if failure.code == ExitCode::Usage && matches!(command, "sbatch" | "srun") {
-            BAD_OPTION_STATUS
-        } else {
-            1
+        if !matches!(command, "sbatch" | "srun") {
+            return 1;
         }
+        let chosen = std::env::var("SLURM_EXIT_ERROR")
+            .ok()
+            .and_then(|text| text.parse().ok())
+            .filter(|code| *code > 0);
+        if failure.code == ExitCode::Usage { BAD_OPTION_STATUS } else { chosen.unwrap_or(1) }
     })
 }
 
-fn help(command: &str) -> String {
-    format!(
-        "{command} is a part of homing. docs/reference/slurm.md, in homing's manual, lists its options.\n"
-    )
+/// Connects to the agent. On a machine where one has run since the boot, it waits while that may be restarting.
+async fn connect(socket: &Path) -> Result<JobClient, Failure> {
+    let (began, has_run) = (Instant::now(), || socket.with_file_name("wardens").exists());
+    while !socket.exists() && has_run() && began.elapsed() < AGENT_RESTART_TIMEOUT {
+        // The command has nothing else to do.
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    JobClient::connect(socket).await
 }
 
 /// Prints a line to standard error, after the command's name.
@@ -98,3 +111,6 @@ fn refusal(message: impl Into<String>) -> Failure {
 const INTERFACE_VERSION: &str = "22.05.8";
 
 const BAD_OPTION_STATUS: u8 = 255;
+
+/// Slurm's clients wait for 10 s, but a package upgrade takes longer.
+const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(30);

@@ -5,26 +5,35 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use itertools::Itertools;
+use jobs::steps::StepRecord;
+use machine::accounts::look_up_group_name;
 use machine::clock::unix_ms;
 use machine::exit::Failure;
 use protocol::api::details::{DetailedState, TaskDetails};
-use protocol::api::job_client::JobClient;
 
 use crate::clock;
 use crate::columns::{COLUMNS, FORMAT_BYTES, WIDTH_MAX, one_field};
-use crate::getopt::{Arguments, Given, OptionError, OptionTable};
-use crate::output::Output;
+use crate::getopt::{Given, OptionError};
+use crate::interface::SACCT;
+use crate::output::{Output, print};
 use crate::selection::Selection;
 use crate::task_text::{self as text, private};
 use crate::values::{MemoryFormat, format_long_time, format_mebibytes, format_memory};
 
-/// A line of the output: a task, or the step that is its script.
+mod steps;
+
+/// A line of the output: a task, the step that is its script, or a step of `srun`.
 #[derive(Clone, Copy)]
 struct Row<'a> {
+    /// For a step of `srun`, the task with that step's figures.
     task: &'a TaskDetails,
     is_step: bool,
+    /// The number of a step of `srun`, and the number of its ranks.
+    numbered: Option<(usize, u64)>,
     /// Whether sizes get the largest unit that suits them.
     converts_units: bool,
+    /// The format of `--units`, which overrides `converts_units`.
+    fixed_unit: Option<MemoryFormat>,
 }
 
 /// A field's name, its width, which is negative if it is aligned to the left, and its value.
@@ -45,31 +54,44 @@ pub(crate) struct Listing {
     style: Style,
     /// The items of `--jobs`, as they were written.
     ids: HashSet<String>,
+    /// The jobs of those that name a step.
+    stepped_ids: HashSet<String>,
     end_unix_ms: u64,
     has_header: bool,
     has_steps: bool,
     converts_units: bool,
+    fixed_unit: Option<MemoryFormat>,
+    /// Whether the names of the fields are printed instead of jobs.
+    lists_fields: bool,
 }
 
 pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failure> {
     let listing = Listing::parse(args)?;
-    let (mut agent, mut pages) = (JobClient::connect(socket).await?, listing.selection.pages());
+    if listing.lists_fields {
+        return print(&field_names());
+    }
+    let (mut agent, mut pages) = (crate::connect(socket).await?, listing.selection.pages());
     let (mut output, mut header) = (Output::new(), listing.header());
     while !output.is_closed()
         && let Some(tasks) = pages.fetch(&mut agent).await?
     {
-        output
-            .print_all(header.take().into_iter().chain(tasks.iter().flat_map(|task| listing.lines(task))))?;
+        output.print_all(header.take())?;
+        for tasks in tasks.split_inclusive(|task| listing.wants_steps(task)) {
+            output.print_all(tasks.iter().flat_map(|task| listing.lines(task)))?;
+            if let Some(task) = tasks.last().filter(|task| listing.wants_steps(task)) {
+                output.print_all(listing.step_lines(task, steps::fetch(&mut agent, task).await))?;
+            }
+        }
     }
     Ok(())
 }
 
 impl Listing {
     pub(crate) fn parse(args: Vec<OsString>) -> Result<Listing, OptionError> {
-        let options = Arguments::new(OPTIONS, args).only_options()?;
+        let options = SACCT.options(args)?;
         let find = |name: &str| options.iter().rfind(|given| given.name == name);
         let mut selection = Selection::default();
-        options.iter().try_for_each(|given| selection.set(given))?;
+        options.iter().try_for_each(|given| selection.set(&without_steps(given)))?;
         let now = unix_ms();
         let time = |name| {
             find(name)
@@ -101,14 +123,18 @@ impl Listing {
         query.wants_request |= style.columns.iter().any(|(name, ..)| PRIVATE_FIELDS.contains(name));
         let lists =
             options.iter().filter(|given| given.name == "jobs").filter_map(|given| given.value.as_deref());
+        let ids: HashSet<String> = lists.flat_map(|list| list.split(',')).map(str::to_owned).collect();
         Ok(Listing {
             selection,
             style,
-            ids: lists.flat_map(|list| list.split(',')).map(str::to_owned).collect(),
+            stepped_ids: ids.iter().filter_map(|id| Some(id.split_once('.')?.0.to_owned())).collect(),
+            ids,
             end_unix_ms: end,
             has_header: find("noheader").is_none(),
             has_steps: find("allocations").is_none(),
             converts_units: find("noconvert").is_none(),
+            fixed_unit: find("units").map(|given| given.parse("K, M, G, T or P", parse_unit)).transpose()?,
+            lists_fields: find("helpformat").is_some(),
         })
     }
 
@@ -116,25 +142,57 @@ impl Listing {
         self.has_header.then(|| self.style.header())
     }
 
-    /// Returns the lines of a task and of its step, if they are selected.
+    /// Returns the lines of a task and of its script, if they are selected.
     pub(crate) fn lines(&self, task: &TaskDetails) -> impl Iterator<Item = String> + use<> {
-        let is_selected =
-            self.selection.is_match(task) && task.submitted_unix_ms / 1000 <= self.end_unix_ms / 1000;
-        let line = |is_step| self.style.line(Row { task, is_step, converts_units: self.converts_units });
-        let own = (is_selected && !names_only_step(&self.ids, task)).then(|| line(false));
-        let step = (is_selected && task.home.is_some() && self.has_steps).then(|| line(true));
-        own.into_iter().chain(step)
+        let is_selected = self.is_selected(task);
+        let own = (is_selected && self.is_named(task, "")).then(|| self.line(task, false, None));
+        let has_script =
+            is_selected && task.home.is_some() && self.has_steps && self.is_named(task, ".batch");
+        own.into_iter().chain(has_script.then(|| self.line(task, true, None)))
+    }
+
+    fn step_lines(
+        &self,
+        task: &TaskDetails,
+        steps: Vec<(usize, StepRecord)>,
+    ) -> impl Iterator<Item = String> {
+        let named = steps.into_iter().filter(|(number, _)| self.is_named(task, &format!(".{number}")));
+        named.map(|(number, step)| self.line(&steps::as_task(task, &step), true, Some((number, step.ranks))))
+    }
+
+    fn line(&self, task: &TaskDetails, is_step: bool, numbered: Option<(usize, u64)>) -> String {
+        let (converts_units, fixed_unit) = (self.converts_units, self.fixed_unit);
+        self.style.line(Row { task, is_step, numbered, converts_units, fixed_unit })
+    }
+
+    fn is_selected(&self, task: &TaskDetails) -> bool {
+        self.selection.is_match(task) && task.submitted_unix_ms / 1000 <= self.end_unix_ms / 1000
+    }
+
+    fn wants_steps(&self, task: &TaskDetails) -> bool {
+        task.may_have_steps && self.has_steps && self.is_selected(task)
+    }
+
+    /// Returns whether `--jobs` selects the row of a task whose ID has this suffix.
+    fn is_named(&self, task: &TaskDetails, suffix: &str) -> bool {
+        if self.stepped_ids.is_empty() {
+            return true;
+        }
+        let names = [task.job.to_string(), task.number.to_string(), text::id(task)];
+        !names.iter().any(|name| self.stepped_ids.contains(name))
+            || names
+                .iter()
+                .any(|name| self.ids.contains(name) || self.ids.contains(&format!("{name}{suffix}")))
     }
 }
 
-/// Returns whether the IDs of `--jobs` name the step of a task, but not the task itself.
-fn names_only_step(ids: &HashSet<String>, task: &TaskDetails) -> bool {
-    if ids.is_empty() {
-        return false;
+/// Replaces the steps in the value of `--jobs` by their jobs.
+fn without_steps(given: &Given) -> Given {
+    let jobs = |list: &str| list.split(',').map(|id| id.split_once('.').map_or(id, |(job, _)| job)).join(",");
+    match given.name {
+        "jobs" => Given { value: given.value.as_deref().map(jobs), ..given.clone() },
+        _ => given.clone(),
     }
-    let names = [task.job.to_string(), task.number.to_string(), text::id(task)];
-    names.iter().any(|name| ids.contains(&*format!("{name}.batch")))
-        && !names.iter().any(|name| ids.contains(&**name))
 }
 
 fn parse_columns(options: &[Given]) -> Result<Vec<Field>, OptionError> {
@@ -170,6 +228,36 @@ fn parse_column(item: &str) -> Option<Field> {
     Some((name, width.map_or(Some(default_width), |width| width.parse().ok())?, value))
 }
 
+/// Returns the output of `--helpformat`. AiiDA passes all of it to `--format`, so it has only fields that exist here.
+fn field_names() -> String {
+    let names: Vec<_> =
+        FIELDS.iter().map(|(name, ..)| *name).sorted_by_key(|name| name.to_ascii_lowercase()).collect();
+    names.chunks(4).map(|line| line.iter().map(|name| format!("{name:19}")).join(" ") + "\n").collect()
+}
+
+/// Parses the value of `--units`, of which Slurm reads only the first letter.
+fn parse_unit(text: &str) -> Option<MemoryFormat> {
+    let format: MemoryFormat = match text.chars().next()?.to_ascii_uppercase() {
+        'K' => |bytes| format_in_unit(bytes, 1 << 10, 'K'),
+        'M' => |bytes| format_in_unit(bytes, 1 << 20, 'M'),
+        'G' => |bytes| format_in_unit(bytes, 1 << 30, 'G'),
+        'T' => |bytes| format_in_unit(bytes, 1 << 40, 'T'),
+        'P' => |bytes| format_in_unit(bytes, 1 << 50, 'P'),
+        _ => return None,
+    };
+    Some(format)
+}
+
+/// Formats a size with two decimals, unless it is a whole number of units.
+#[allow(clippy::cast_precision_loss, reason = "Slurm rounds the same floating-point quotient")]
+fn format_in_unit(bytes: u64, unit_bytes: u64, letter: char) -> String {
+    match bytes {
+        0 => "0".to_owned(),
+        _ if bytes.is_multiple_of(unit_bytes) => format!("{}{letter}", bytes / unit_bytes),
+        _ => format!("{:.2}{letter}", bytes as f64 / unit_bytes as f64),
+    }
+}
+
 impl Style {
     fn header(&self) -> String {
         let titles = self.join(true, self.columns.iter().map(|(name, ..)| (*name).to_owned()));
@@ -181,8 +269,8 @@ impl Style {
         self.join(
             false,
             self.columns.iter().map(|(name, _, value)| {
-                let is_text =
-                    PRIVATE_FIELDS.contains(name) || matches!(*name, "JobName" | "Partition" | "User");
+                let is_text = PRIVATE_FIELDS.contains(name)
+                    || matches!(*name, "Group" | "JobName" | "Partition" | "User");
                 if is_text { one_field(&value(row), &self.separators) } else { value(row) }
             }),
         )
@@ -220,7 +308,11 @@ impl Row<'_> {
     }
 
     fn with_step(self, id: String) -> String {
-        if self.is_step { id + ".batch" } else { id }
+        match self.numbered {
+            Some((number, _)) => format!("{id}.{number}"),
+            None if self.is_step => id + ".batch",
+            None => id,
+        }
     }
 
     /// Returns the state. A task whose processes are being terminated still runs, as far as accounting goes.
@@ -251,7 +343,8 @@ impl Row<'_> {
     }
 
     fn memory_format(self) -> MemoryFormat {
-        if self.converts_units { format_memory } else { format_mebibytes }
+        let default: MemoryFormat = if self.converts_units { format_memory } else { format_mebibytes };
+        self.fixed_unit.unwrap_or(default)
     }
 
     fn trackable_resources(self) -> String {
@@ -260,10 +353,12 @@ impl Row<'_> {
     }
 
     fn peak_memory(self) -> String {
-        match (self.is_step, self.converts_units) {
+        let bytes = self.task.peak_memory_bytes;
+        match (self.is_step, self.fixed_unit) {
             (false, _) => String::new(),
-            (true, true) => format!("{}K", self.task.peak_memory_bytes >> 10),
-            (true, false) => self.task.peak_memory_bytes.to_string(),
+            (true, Some(format)) => format(bytes),
+            (true, None) if self.converts_units => format!("{}K", bytes >> 10),
+            (true, None) => bytes.to_string(),
         }
     }
 
@@ -292,9 +387,13 @@ fn cpu_time(ms: u64) -> String {
 const FIELDS: &[Field] = &[
     ("JobID", -12, |row| row.with_step(text::id(row.task))),
     ("JobIDRaw", -12, |row| row.with_step(row.task.number.to_string())),
-    ("JobName", 10, |row| if row.is_step { "batch".to_owned() } else { row.task.name.clone() }),
+    ("JobName", 10, |row| {
+        if row.is_step && row.numbered.is_none() { "batch".to_owned() } else { row.task.name.clone() }
+    }),
     ("User", 9, |row| row.of_task(Some(row.task.user.clone()))),
     ("UID", 6, |row| row.of_task(Some(row.task.uid.to_string()))),
+    ("Group", 9, |row| row.of_task(row.task.gid.map(look_up_group_name))),
+    ("GID", 6, |row| row.of_task(row.task.gid.map(|gid| gid.to_string()))),
     ("Partition", 10, |row| row.of_task(Some(text::partition(row.task).to_owned()))),
     ("QOS", 10, |row| row.of_task(Some("normal".to_owned()))),
     ("State", 10, |row| row.state()),
@@ -302,7 +401,9 @@ const FIELDS: &[Field] = &[
     ("Reason", 22, |row| row.reason()),
     ("NodeList", 15, |row| row.task.home.as_deref().unwrap_or("None assigned").to_owned()),
     ("NNodes", 8, |_| "1".to_owned()),
-    ("NTasks", 8, |row| if row.is_step { "1" } else { "" }.to_owned()),
+    ("NTasks", 8, |row| {
+        if row.is_step { row.numbered.map_or(1, |(_, ranks)| ranks).to_string() } else { String::new() }
+    }),
     ("NCPUS", 10, |row| row.task.cpus.to_string()),
     ("AllocCPUS", 10, |row| row.task.cpus.to_string()),
     ("ReqCPUS", 8, |row| row.task.cpus.to_string()),
@@ -326,10 +427,6 @@ const FIELDS: &[Field] = &[
 ];
 
 const PRIVATE_FIELDS: [&str; 3] = ["Account", "Comment", "WorkDir"];
-
-const OPTIONS: OptionTable = "accounts:A= allclusters:L allocations:X allusers:a brief:b clusters:M= delimiter= endtime:E=
-    fields= format:o= jobs:j= local name= noconvert nodelist:N= noheader:n parsable:p parsable2:P partition:r= starttime:S=
-    state:s= uid= user:u=";
 
 const DEFAULT_FORMAT: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode";
 const BRIEF_FORMAT: &str = "JobID,State,ExitCode";

@@ -27,10 +27,9 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<u8, Failur
     let flags = std::iter::from_fn(|| arguments.next_option()).collect::<Result<Vec<_>, _>>()?;
     let wrapped = flags.iter().rfind(|given| given.name == "wrap").map(Given::text).transpose()?;
     let script = Script::read(wrapped, arguments.into_rest())?;
-    let mut request = Request::read(&script.text)?;
-    request.apply(&flags)?;
+    let request = Request::read(&script.text, &flags)?;
 
-    let mut agent = JobClient::connect(socket).await?;
+    let mut agent = crate::connect(socket).await?;
     let foreign = Directives::find(&script.text, "#HOMING").lines.into_iter().next();
     let foreign = foreign.map(|first| {
         format!("line {} is ignored, because only `homing submit` reads #HOMING lines", first.line)
@@ -105,6 +104,9 @@ impl Script {
         }
         if script.text.contains(&0) || script.text.windows(2).any(|pair| pair == b"\r\n") {
             return Err(refusal("Batch script contains DOS line breaks (\\r\\n) or a NUL byte"));
+        }
+        if script.text.split(|byte| *byte == b'\n').next().is_some_and(|first| first.contains(&b'\r')) {
+            return Err(refusal("Batch script has \\r for its line breaks; convert it: tr '\\r' '\\n'"));
         }
         if script::lacks_srun(&script.text) {
             return Err(Failure::new(ExitCode::Refused, "the script cannot run", script::SRUN_ADVICE));

@@ -7,10 +7,10 @@ use std::path::Path;
 use cluster::queue::SignalTarget;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::details::{DetailedState, TaskDetails};
-use protocol::api::job_client::JobClient;
 use protocol::api::jobs::JobRequest;
 
-use crate::getopt::{Arguments, ListError, OptionTable};
+use crate::getopt::ListError;
+use crate::interface::SCANCEL;
 use crate::selection::{Selection, add_job_ids};
 use crate::{outlast_own_job, refusal, report, task_text, values};
 
@@ -27,7 +27,7 @@ pub(crate) struct Cancellation {
 
 pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<u8, Failure> {
     let cancellation = Cancellation::parse(args)?;
-    let (mut agent, mut pages) = (JobClient::connect(socket).await?, cancellation.selection.pages());
+    let (mut agent, mut pages) = (crate::connect(socket).await?, cancellation.selection.pages());
     let mut requests = Vec::new();
     while let Some(tasks) = pages.fetch(&mut agent).await? {
         for request in tasks.iter().filter_map(|task| cancellation.request(task)) {
@@ -55,7 +55,7 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<u8, Failur
 
 impl Cancellation {
     pub(crate) fn parse(args: Vec<OsString>) -> Result<Cancellation, Failure> {
-        let (options, operands) = Arguments::new(OPTIONS, args).split()?;
+        let (options, operands) = SCANCEL.split(args)?;
         let (mut selection, mut signal, mut target) = (Selection::default(), None, SignalTarget::Steps);
         for given in &options {
             match given.name {
@@ -116,7 +116,3 @@ impl Cancellation {
         }
     }
 }
-
-const OPTIONS: OptionTable =
-    "account:A= batch:b clusters:M= ctld full:f hurry:H jobname= me name:n= nodelist:w= partition:p= quiet:Q signal:s=
-    state:t= user:u= verbose:v";

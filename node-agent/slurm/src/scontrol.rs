@@ -1,4 +1,6 @@
-//! `scontrol`: shows and changes jobs, and shows the configuration.
+//! `scontrol`: shows and changes jobs, and shows the partitions and the configuration.
+
+mod partitions;
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -15,7 +17,7 @@ use protocol::api::jobs::JobRequest;
 use transport::escape;
 
 use crate::columns::one_field;
-use crate::getopt::{Arguments, OptionTable};
+use crate::interface::SCONTROL;
 use crate::output::Output;
 use crate::selection::{Dependencies, LISTED_AFTER_END_MS, add_job_ids};
 use crate::task_text::{self as text, private};
@@ -30,6 +32,7 @@ pub(crate) enum Command {
     ShowHostNames(Vec<String>),
     ShowConfig,
     ShowJobs { ids: JobIds, is_one_line: bool },
+    ShowPartitions { name: Option<String>, is_one_line: bool },
     Hold(JobIds),
     Suspend(JobIds),
     Resume(JobIds),
@@ -39,7 +42,7 @@ pub(crate) enum Command {
 
 impl Command {
     pub(crate) fn parse(args: Vec<OsString>) -> Result<Command, Failure> {
-        let (options, operands) = Arguments::new(OPTIONS, args).split()?;
+        let (options, operands) = SCONTROL.split(args)?;
         let is_one_line = options.iter().any(|given| given.name == "oneliner");
         let words: Vec<&str> = operands.iter().map(String::as_str).collect();
         let update = |job: &str, settings: &[&str]| {
@@ -53,6 +56,10 @@ impl Command {
             ["show", "job" | "jobs" | "jobid", ids @ ..] => {
                 let ids = if ids.is_empty() { Vec::new() } else { job_ids(ids)? };
                 Ok(Command::ShowJobs { ids, is_one_line })
+            }
+            ["show", entity, names @ ..] if names.len() <= 1 && is_partition(entity) => {
+                let name = names.first().copied().or(entity.split_once('=').map(|(_, name)| name));
+                Ok(Command::ShowPartitions { name: name.map(str::to_owned), is_one_line })
             }
             ["hold" | "uhold", ids @ ..] => job_ids(ids).map(Command::Hold),
             ["suspend", ids @ ..] => job_ids(ids).map(Command::Suspend),
@@ -73,13 +80,17 @@ impl Command {
 }
 
 pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failure> {
-    let connect = || JobClient::connect(socket);
+    let connect = || crate::connect(socket);
     match Command::parse(args)? {
         Command::ShowHostNames(names) => {
             print(&names.iter().map(|name| escape::line(name) + "\n").collect::<String>())
         }
         Command::ShowConfig => show_config(&mut connect().await?).await,
         Command::ShowJobs { ids, is_one_line } => show_jobs(&mut connect().await?, ids, is_one_line).await,
+        Command::ShowPartitions { name, is_one_line } => {
+            let capacity = connect().await?.capacity().await?;
+            print(&partitions::show(&capacity, name.as_deref(), is_one_line)?)
+        }
         Command::Hold(ids) => for_each(&mut connect().await?, ids, |job| JobRequest::Hold { job }).await,
         Command::Suspend(ids) => {
             let mut agent = connect().await?;
@@ -142,6 +153,12 @@ fn split_setting(setting: &str) -> (String, &str) {
     (name.to_ascii_lowercase(), value)
 }
 
+/// Returns whether the word after `show` means partitions. It may be abbreviated, and may end with `=NAME`.
+fn is_partition(entity: &str) -> bool {
+    let (word, _) = split_setting(entity);
+    word.len() >= 2 && ["partitions", "partitionname"].iter().any(|full| full.starts_with(word.as_str()))
+}
+
 /// Parses the `NAME=VALUE` words of `scontrol update`.
 ///
 /// # Errors
@@ -194,10 +211,8 @@ async fn show_jobs(agent: &mut JobClient, ids: JobIds, is_one_line: bool) -> Res
         wants_request: true,
         ..Default::default()
     };
-    let text = |task: &TaskDetails| match is_one_line {
-        true => describe(task, &[' ']).join(" ") + "\n",
-        false => describe(task, &[]).join("\n   ") + "\n\n",
-    };
+    let separators: &[char] = if is_one_line { &[' '] } else { &[] };
+    let text = |task: &TaskDetails| record(&describe(task, separators), is_one_line);
     let (mut pages, mut dependencies) = (DetailsPages::new(query), Dependencies::default());
     let (mut output, mut is_empty) = (Output::new(), true);
     while !output.is_closed()
@@ -212,6 +227,11 @@ async fn show_jobs(agent: &mut JobClient, ids: JobIds, is_one_line: bool) -> Res
         (true, false) => Err(refusal(INVALID_JOB)),
         (false, _) => Ok(()),
     }
+}
+
+/// Joins the lines that describe one job or partition.
+fn record(lines: &[String], is_one_line: bool) -> String {
+    if is_one_line { lines.join(" ") + "\n" } else { lines.join("\n   ") + "\n\n" }
 }
 
 /// Returns the lines that describe a task. `separators` must not occur in a text that has a line of its own.
@@ -262,8 +282,5 @@ fn describe(task: &TaskDetails, separators: &[char]) -> Vec<String> {
     lines
 }
 
-const OPTIONS: OptionTable = "all:a clusters:M= details:d local oneliner:o quiet:Q";
-
-const COMMANDS: &str =
-    "show job, show config, show hostnames, hold, release, suspend, resume, requeue and update";
+const COMMANDS: &str = "show job, show partition, show config, show hostnames, hold, release, suspend, resume, requeue and update";
 const INVALID_JOB: &str = "Invalid job id specified";

@@ -83,8 +83,8 @@ impl Selection {
     }
 }
 
-/// Appends a list such as `7,8_1,9_[2-4,6]`. `7.batch` selects its job, and any other step nothing, because it is not
-/// recorded.
+/// Appends a list such as `7,8_1,9_[2-4,6]`. `7.batch` selects its job, and any other step nothing, so that `scancel 7.0`
+/// does not end the job.
 pub(crate) fn add_job_ids(ids: &mut Vec<(u64, Option<u32>)>, list: &str) -> Result<(), ListError> {
     let (known, mut is_bracketed) = (ids.len(), false);
     let items = list.split(|c: char| {
@@ -126,10 +126,15 @@ impl Dependencies {
         tasks: &mut [TaskDetails],
     ) -> Result<(), Failure> {
         let waiting = tasks.iter_mut().filter(|task| task.state == DetailedState::Dependent);
-        let requests = waiting.filter_map(|task| task.request.as_deref_mut());
-        let lists: Vec<_> =
-            requests.flat_map(|request| [&mut request.after, &mut request.after_any]).collect();
-        let unknown = lists.iter().flat_map(|list| list.iter()).filter(|job| !self.0.contains_key(job));
+        let requests: Vec<_> = waiting.filter_map(|task| task.request.as_deref_mut()).collect();
+        let awaited = requests.iter().flat_map(|request| {
+            request
+                .after
+                .iter()
+                .chain(&request.after_any)
+                .chain(request.conditions.iter().map(|condition| &condition.job))
+        });
+        let unknown = awaited.filter(|job| !self.0.contains_key(job));
         let jobs: Vec<_> = unknown.map(|job| (*job, None)).collect();
         if !jobs.is_empty() {
             self.0.extend(jobs.iter().map(|(job, _)| (*job, false)));
@@ -138,7 +143,12 @@ impl Dependencies {
                 self.0.extend(unfinished.iter().map(|task| (task.job, true)));
             }
         }
-        lists.into_iter().for_each(|list| list.retain(|job| self.0.get(job) == Some(&true)));
+        let is_unfinished = |job: &u64| self.0.get(job) == Some(&true);
+        for request in requests {
+            request.after.retain(is_unfinished);
+            request.after_any.retain(is_unfinished);
+            request.conditions.retain(|condition| is_unfinished(&condition.job));
+        }
         Ok(())
     }
 }

@@ -8,11 +8,11 @@ use cluster::queue::WHOLE_CLUSTER_PARTITION;
 use itertools::Itertools;
 use machine::exit::Failure;
 use protocol::api::details::{ClusterCapacity, NodeDetails};
-use protocol::api::job_client::JobClient;
 
 use crate::columns::FieldKind::{Plain, Sum};
 use crate::columns::{Field, Layout};
-use crate::getopt::{Arguments, Given, OptionError, OptionTable};
+use crate::getopt::{Given, OptionError};
+use crate::interface::SINFO;
 use crate::output::Output;
 use crate::values;
 
@@ -35,13 +35,13 @@ pub(crate) struct Listing {
 
 pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failure> {
     let listing = Listing::parse(args)?;
-    let capacity = JobClient::connect(socket).await?.capacity().await?;
+    let capacity = crate::connect(socket).await?.capacity().await?;
     Output::new().print_all(listing.lines(&capacity)?)
 }
 
 impl Listing {
     pub(crate) fn parse(args: Vec<OsString>) -> Result<Listing, OptionError> {
-        let options = Arguments::new(OPTIONS, args).only_options()?;
+        let options = SINFO.options(args)?;
         let find = |name: &str| options.iter().rfind(|given| given.name == name);
         let states = find("states").map(parse_states).transpose()?;
         let expand = |list: &str| values::expand_host_list(list, values::HOSTS).map(HashSet::from_iter);
@@ -66,6 +66,9 @@ impl Listing {
         let is_by_node = find("Node").is_some();
         let default = default_format(&singles, is_by_node, find("summarize").is_some());
         let default = Given { name: "format", written: "--format".to_owned(), value: Some(default) };
+        let is_default = !is_by_node && find("summarize").is_none();
+        let default =
+            Given::from_environment("SINFO_FORMAT", "format").filter(|_| is_default).unwrap_or(default);
         let layout = Layout::of_option(FIELDS, find("format").or(find("Format")).unwrap_or(&default))?;
         let keys: Vec<_> =
             layout.fields().filter(|field| field.kind == Plain).unique_by(|field| field.name).collect();
@@ -124,13 +127,23 @@ const STATES: &[(&[&str], StateTest)] = &[
     (&["drng", "draining"], |group| group.state().0 == "draining"),
 ];
 
+/// Iterates over the partitions, each with its nodes in the order of their names.
+pub(crate) fn partitions(capacity: &ClusterCapacity) -> impl Iterator<Item = (&str, Vec<&NodeDetails>)> {
+    let labels = &capacity.rules.labels;
+    let names = [WHOLE_CLUSTER_PARTITION].into_iter().chain(labels.keys().map(String::as_str));
+    names.map(move |name| {
+        let members = labels.get(name);
+        let nodes =
+            capacity.nodes.iter().filter(|node| members.is_none_or(|members| members.contains(&node.name)));
+        (name, nodes.sorted_by_key(|node| &node.name).collect::<Vec<_>>())
+    })
+}
+
 /// Returns a group for each node in each of its partitions.
 fn single_nodes(capacity: &ClusterCapacity) -> Vec<Group> {
     let labels = &capacity.rules.labels;
-    let partitions = [WHOLE_CLUSTER_PARTITION].into_iter().chain(labels.keys().map(String::as_str));
-    let pairs = partitions.cartesian_product(capacity.nodes.iter().sorted_by_key(|node| &node.name));
-    let pairs = pairs
-        .filter(|(partition, node)| labels.get(*partition).is_none_or(|nodes| nodes.contains(&node.name)));
+    let pairs =
+        partitions(capacity).flat_map(|(name, nodes)| nodes.into_iter().map(move |node| (name, node)));
     let group = |(partition, node): (&str, &NodeDetails)| Group {
         partition: partition.to_owned(),
         time_limit_ms: capacity.rules.longest_time_limit_ms,
@@ -200,6 +213,12 @@ const FIELDS: &[Field<Group>] = &[
     Field::new('G', "Gres", "GRES", Plain, |group| {
         or_null(group.first.devices.iter().map(|(name, count)| format!("{name}:{count}")).join(","))
     }),
+    Field::new(' ', "GresUsed", "GRES_USED", Plain, |group| {
+        let held = |name: &String| group.first.devices_held.get(name).copied().unwrap_or(0);
+        or_null(group.first.devices.keys().map(|name| format!("{name}:{}", held(name))).join(","))
+    }),
+    Field::new('p', "PriorityTier", "PRIO_TIER", Plain, |_| "1".to_owned()),
+    Field::new('I', "PriorityJobFactor", "PRIO_JOB_FACTOR", Plain, |_| "1".to_owned()),
     Field::new('D', "Nodes", "NODES", Sum, |group| group.nodes().count().to_string()),
     Field::new('N', "NodeList", "NODELIST", Sum, |group| group.nodes().map(|node| &node.name).join(",")),
     Field::new('C', "CPUsState", "CPUS(A/I/O/T)", Sum, |group| {
@@ -209,7 +228,3 @@ const FIELDS: &[Field<Group>] = &[
         group.counts(|node| (u32::from(node.free_cores < node.cores), 1))
     }),
 ];
-
-const OPTIONS: OptionTable =
-    "all:a clusters:M= exact:e format:o= Format:O= local noconvert Node:N nodes:n= noheader:h
-    partition:p= states:t= summarize:s";

@@ -6,15 +6,15 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::Path;
 
-use itertools::Itertools;
+use machine::accounts::look_up_group_name;
 use machine::clock::unix_ms;
 use machine::exit::{Failure, OrFail};
 use protocol::api::details::{DetailedState, TaskDetails};
-use protocol::api::job_client::JobClient;
 
 use crate::columns::FieldKind::{Plain, PrivateText, Text};
 use crate::columns::{Field, Layout};
-use crate::getopt::{Arguments, Given, OptionError, OptionTable};
+use crate::getopt::{Given, OptionError};
+use crate::interface::SQUEUE;
 use crate::output::Output;
 use crate::selection::{Dependencies, LISTED_AFTER_END_MS, Selection};
 use crate::task_text::{self as text, PENDING, private};
@@ -32,7 +32,7 @@ pub(crate) struct Listing {
 
 pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failure> {
     let mut listing = Listing::parse(args)?;
-    let (mut agent, mut pages) = (JobClient::connect(socket).await?, listing.selection.pages());
+    let (mut agent, mut pages) = (crate::connect(socket).await?, listing.selection.pages());
     let shows_dependencies = listing.layout.fields().any(|field| field.name == "Dependency");
     let (mut dependencies, mut is_empty) = (Dependencies::default(), true);
     while let Some(mut tasks) = pages.fetch(&mut agent).await? {
@@ -51,7 +51,7 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path) -> Result<(), Failur
 
 impl Listing {
     pub(crate) fn parse(args: Vec<OsString>) -> Result<Listing, OptionError> {
-        let options = Arguments::new(OPTIONS, args).only_options()?;
+        let options = SQUEUE.options(args)?;
         let find = |name: &str| options.iter().rfind(|given| given.name == name);
         let mut selection = Selection::default();
         options.iter().try_for_each(|given| selection.set(given))?;
@@ -134,6 +134,13 @@ fn start_time(task: &TaskDetails) -> String {
     or_not_available(task.started_unix_ms.or(task.begin_unix_ms).map(clock::format))
 }
 
+fn end_time(task: &TaskDetails) -> String {
+    match text::expected_end_unix_ms(task) {
+        None if task.started_unix_ms.is_some() => "NONE".to_owned(),
+        end => or_not_available(end.map(clock::format)),
+    }
+}
+
 const FIELDS: &[Field<TaskDetails>] = &[
     Field::new('i', "JobArrayID", "JOBID", Plain, text::id),
     Field::new('A', "JobID", "JOBID", Plain, |task| task.number.to_string()),
@@ -142,6 +149,8 @@ const FIELDS: &[Field<TaskDetails>] = &[
     Field::new('j', "Name", "NAME", Text, |task| task.name.clone()),
     Field::new('u', "UserName", "USER", Text, |task| task.user.clone()),
     Field::new('U', "UserID", "UID", Plain, |task| task.uid.to_string()),
+    Field::new('g', "GroupName", "GROUP", Text, |task| or_null(task.gid.map(look_up_group_name))),
+    Field::new('G', "GroupID", "GROUP", Plain, |task| or_null(task.gid.map(|gid| gid.to_string()))),
     Field::new('P', "Partition", "PARTITION", Text, |task| text::partition(task).to_owned()),
     Field::new('t', "StateCompact", "ST", Plain, |task| text::state(task).1.to_owned()),
     Field::new('T', "State", "STATE", Plain, |task| text::state(task).0.to_owned()),
@@ -151,6 +160,10 @@ const FIELDS: &[Field<TaskDetails>] = &[
     Field::new('B', "BatchHost", "EXEC_HOST", Plain, |task| task.home.as_deref().unwrap_or("n/a").to_owned()),
     Field::new('D', "NumNodes", "NODES", Plain, |_| "1".to_owned()),
     Field::new('C', "NumCPUs", "CPUS", Plain, |task| task.cpus.to_string()),
+    Field::new('c', "MinCpus", "MIN_CPUS", Plain, |task| task.cpus.to_string()),
+    Field::new('h', "OverSubscribe", "OVER_SUBSCRIBE", Plain, |task| {
+        String::from(if task.is_exclusive { "NO" } else { "OK" })
+    }),
     Field::new('m', "MinMemory", "MIN_MEMORY", Plain, |task| {
         format_memory(text::requested_memory_bytes(task))
     }),
@@ -159,15 +172,16 @@ const FIELDS: &[Field<TaskDetails>] = &[
     }),
     Field::new(' ', "tres-alloc", "TRES_ALLOC", Plain, text::trackable_resources),
     Field::new('Q', "PriorityLong", "PRIORITY", Plain, |task| task.priority.to_string()),
+    Field::new('p', "Priority", "PRIORITY", Plain, |task| {
+        format!("{:.14}", f64::from(task.priority) / f64::from(u8::MAX))
+    }),
     Field::new('q', "QOS", "QOS", Plain, |_| "normal".to_owned()),
     Field::new('M', "TimeUsed", "TIME", Plain, |task| format_short_time(text::elapsed_ms(task))),
     Field::new('l', "TimeLimit", "TIME_LIMIT", Plain, |task| time_or_unlimited(task.time_limit_ms)),
     Field::new('L', "TimeLeft", "TIME_LEFT", Plain, time_left),
     Field::new('V', "SubmitTime", "SUBMIT_TIME", Plain, |task| clock::format(task.submitted_unix_ms)),
     Field::new('S', "StartTime", "START_TIME", Plain, start_time),
-    Field::new('e', "EndTime", "END_TIME", Plain, |task| {
-        or_not_available(text::expected_end_unix_ms(task).map(clock::format))
-    }),
+    Field::new('e', "EndTime", "END_TIME", Plain, end_time),
     Field::new(' ', "RestartCnt", "RESTART_COUNT", Plain, |task| task.attempt.to_string()),
     Field::new('a', "Account", "ACCOUNT", PrivateText, |task| {
         or_null(private(task, |job| job.account.as_ref()))
@@ -186,21 +200,33 @@ const FIELDS: &[Field<TaskDetails>] = &[
     Field::new(' ', "STDERR", "STDERR", PrivateText, |task| {
         or_null(text::stream_path(task, |job| job.stderr.as_ref()))
     }),
+    Field::new('n', "ReqNodes", "REQ_NODES", PrivateText, |task| {
+        task.request.as_ref().map(|job| job.nodes.join(",")).unwrap_or_default()
+    }),
+    Field::new('x', "ExcNodes", "EXC_NODES", PrivateText, |task| {
+        task.request.as_ref().map(|job| job.not_nodes.join(",")).unwrap_or_default()
+    }),
+    // homing does not record these properties. Each has the value that Slurm prints for a job that has not requested it.
+    Field::new('d', "MinTmpDisk", "MIN_TMP_DISK", Plain, |_| "0".to_owned()),
+    Field::new('f', "Feature", "FEATURES", Plain, |_| "(null)".to_owned()),
+    Field::new('H', "Sockets", "SOCKETS_PER_NODE", Plain, |_| "*".to_owned()),
+    Field::new('I', "Cores", "CORES_PER_SOCKET", Plain, |_| "*".to_owned()),
+    Field::new('J', "Threads", "THREADS_PER_CORE", Plain, |_| "*".to_owned()),
+    Field::new('z', "SCT", "S:C:T", Plain, |_| "*:*:*".to_owned()),
+    Field::new('O', "Contiguous", "CONTIGUOUS", Plain, |_| "0".to_owned()),
+    Field::new('v', "Reservation", "RESERVATION", Plain, |_| "(null)".to_owned()),
+    Field::new('w', "WCKey", "WCKEY", Plain, |_| "(null)".to_owned()),
+    Field::new('W', "Licenses", "LICENSES", Plain, |_| "(null)".to_owned()),
+    Field::new('X', "CoreSpec", "CORE_SPEC", Plain, |_| "N/A".to_owned()),
+    Field::new('y', "Nice", "NICE", Plain, |_| "0".to_owned()),
+    Field::new('Y', "SchedNodes", "SCHEDNODES", Plain, |_| "(null)".to_owned()),
 ];
 
-/// The fields that `--noconvert` changes.
-const UNCONVERTED_FIELDS: &[Field<TaskDetails>] = &[
-    Field::new('m', "MinMemory", "MIN_MEMORY", Plain, |task| {
+/// The fields that `--noconvert` changes. As in Slurm, `tres-alloc` is not among them.
+const UNCONVERTED_FIELDS: &[Field<TaskDetails>] =
+    &[Field::new('m', "MinMemory", "MIN_MEMORY", Plain, |task| {
         format_mebibytes(text::requested_memory_bytes(task))
-    }),
-    Field::new(' ', "tres-alloc", "TRES_ALLOC", Plain, |task| {
-        text::trackable_amounts(task, format_mebibytes).join(",")
-    }),
-];
-
-const OPTIONS: OptionTable =
-    "account:A= all:a array:r clusters:M= format:o= Format:O= jobs:j= local long:l me name:n=
-    noconvert nodelist:w= noheader:h only-job-state partition:p= sort:S= states:t= user:u=";
+    })];
 
 const DEFAULT_ORDER: &str = "P,t,-p";
 const DEFAULT_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";

@@ -190,6 +190,8 @@ pub(crate) fn dependencies(task: &TaskDetails) -> Option<String> {
     let request = task.request.as_deref().filter(|_| task.state == DetailedState::Dependent)?;
     let after = request.after.iter().map(|job| format!("afterok:{job}"));
     let after_any = request.after_any.iter().map(|job| format!("afterany:{job}"));
-    let conditions = after.chain(after_any).chain(request.is_singleton.then(|| "singleton".to_owned()));
+    let others = request.conditions.iter().map(ToString::to_string);
+    let singleton = request.is_singleton.then(|| "singleton".to_owned());
+    let conditions = after.chain(after_any).chain(others).chain(singleton);
     Some(conditions.map(|condition| condition + "(unfulfilled)").join(","))
 }

@@ -85,6 +85,7 @@ impl Jobs {
             free_cores: u32::try_from(node.cores_free).unwrap_or(0),
             memory_bytes: node.resources.memory_bytes,
             devices: node.devices,
+            devices_held: node.devices_held,
             name: node.name,
         });
         let rules = state.queue.settings().rules.clone();
@@ -201,6 +202,13 @@ impl<'a> DetailsBuilder<'a> {
             peak_memory_bytes: recorded.map_or(0, |usage| usage.peak_memory_bytes),
             request: may_read.then(|| Box::new(request_details(job, index, home.as_deref()))),
             home,
+            gid: Some(job.owner.gid),
+            is_exclusive: spec.is_exclusive(),
+            may_have_steps: self.queue.format() >= cluster::StorageFormat::V4
+                && owner.trusts(self.caller)
+                && task.is_some_and(|task| {
+                    task.marks.has_steps || task.is_in_progress() && spec.options.follows_slurm
+                }),
         }
     }
 
@@ -218,7 +226,10 @@ impl<'a> DetailsBuilder<'a> {
             _ if job.stored_task(index).and_then(Task::suspension).is_some() => DetailedState::Suspended,
             _ if job.marks.is_held_by_root => DetailedState::HeldByRoot,
             _ if job.held => DetailedState::Held,
-            _ if !job.waits_for.is_empty() || self.waiting_singletons.contains_key(&job.id) => {
+            _ if self.queue.awaited_jobs(job).next().is_some()
+                || self.queue.awaited_counterpart(job, index).is_some()
+                || self.waiting_singletons.contains_key(&job.id) =>
+            {
                 DetailedState::Dependent
             }
             _ if !job.has_begun(self.now_unix_ms) => DetailedState::Deferred,
@@ -281,7 +292,9 @@ fn request_details(job: &Job, index: u32, home: Option<&str>) -> RequestDetails 
         not_nodes: first_nodes(&spec.not_nodes),
         retries: spec.retries,
         is_preemptible: spec.options.is_preemptible,
-        checkpoint_interval_ms: spec.options.checkpoint_interval_ms,
+        checkpoint_interval_ms: spec.options.newer.checkpoint_interval_ms,
+        conditions: spec.options.newer.conditions.clone(),
+        failures_max: spec.options.newer.failures_max,
         restarts: spec.restart == Restart::Always,
         early_signal: spec.options.early_signal,
         end_hook: spec.options.end_hook.as_ref().map(|command| text(command.as_bytes())),

@@ -2,8 +2,8 @@
 
 use cluster::queue::limits::Limit;
 use cluster::queue::{
-    CHANGES_MAX, Command, Dependency, Home, JobChange, JobSpec, Queue, Refused, Reply, Restart, Submission,
-    UserLoad,
+    CHANGES_MAX, Command, Condition, Dependency, Home, JobChange, JobEvent, JobSpec, Queue, Refused, Reply,
+    Restart, Submission, UserLoad,
 };
 use cluster::{ClusterHandle, ProposalId, ProposeError};
 use jobs::capacity::NodeCapacity;
@@ -46,15 +46,25 @@ impl Jobs {
             submit_failure(ExitCode::Refused, why).with_advice("see the limits and labels: homing queue show")
         })?;
         check_caps(&state.queue, owner.uid, &spec, "cannot submit")?;
+        for condition in &mut spec.options.newer.conditions {
+            let name = condition
+                .index
+                .map_or(condition.job.to_string(), |index| format!("{}_{index}", condition.job));
+            let (job, index) = self.find_job_for_submission(caller, &name)?;
+            (condition.job, condition.index) = (job.id, index);
+        }
         for (list, any_end) in [(after, false), (after_any, true)] {
             for job in list {
                 let (job, index) = self.find_job_for_submission(caller, &job)?;
-                if index.is_some() {
-                    let reason = "a job can depend only on whole jobs, not on one task of an array";
-                    return Err(submit_failure(ExitCode::Usage, reason));
+                let event = if any_end { JobEvent::End } else { JobEvent::Success };
+                match index.filter(|_| job.spec.array.is_some()) {
+                    Some(_) => spec.options.newer.conditions.push(Condition { event, job: job.id, index }),
+                    None => spec.after.push(Dependency { job: job.id, any_end }),
                 }
-                spec.after.push(Dependency { job: job.id, any_end });
             }
+        }
+        if spec.options.newer.failures_max.is_some() && spec.array.is_none() {
+            return Err(submit_failure(ExitCode::Usage, "--max-fails applies only to an array or a batch"));
         }
         let may_repeat = spec.array.is_some() || spec.retries > 0 || spec.restart == Restart::Always;
         if spec.options.console_port.is_some() && may_repeat {
@@ -111,6 +121,15 @@ impl Jobs {
             );
             let hint = format!("upgrade {0}, or exclude it: --not-node {0}", outdated.name);
             return Err(submit_failure(ExitCode::Version, reason).with_advice(hint));
+        }
+        // Caps and fair share count only the cores that it reserves.
+        if spec.is_exclusive()
+            && nodes.iter().any(|node| spec.allows_home(&node.name) && node.resources.cores > spec.cpus)
+        {
+            return Err(submit_failure(
+                ExitCode::Usage,
+                "an exclusive job must reserve all cores of each node that it may use",
+            ));
         }
         check_fits_a_node(&spec, &nodes, "cannot submit")?;
         Ok((Submission { owner, origin: self.me.id, spec, at_unix_ms: unix_ms() }, warning))

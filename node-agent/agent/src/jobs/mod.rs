@@ -97,6 +97,8 @@ pub(super) struct Jobs {
     has_seen_current_state: bool,
     /// The tasks that this node runs or is about to claim.
     local_tasks: BTreeMap<TaskId, LocalTask>,
+    /// Whether one of them has this node to itself.
+    has_exclusive_task: bool,
     /// Whether any guest process has a lower `oom_score_adj` than it arrived with.
     has_protected_guests: bool,
     starter: ParentStarter,
@@ -204,6 +206,7 @@ impl Jobs {
             has_seen_current_state: false,
             local_tasks: BTreeMap::new(),
             starter: ParentStarter::new(options.homing_exe.clone(), options.dirs.wardens_dir()),
+            has_exclusive_task: false,
             has_protected_guests: false,
             unsent_ends: Vec::new(),
             short_tasks: ShortTaskStreak::default(),
@@ -219,6 +222,10 @@ impl Jobs {
             disk_quota: Arc::new(Mutex::new(DiskQuota::new(options.dirs.jobs_dir()))),
             stale_records: StaleRecords::default(),
         }
+    }
+
+    pub(super) fn has_exclusive_task(&self) -> bool {
+        self.has_exclusive_task
     }
 
     pub(super) fn shutdown_timeout(&self) -> std::time::Duration {
@@ -254,6 +261,7 @@ impl Jobs {
         let assigned =
             cluster_state.queue.running_tasks().filter(|(_, _, task)| task.state.node() == Some(self.me.id));
         let assigned: BTreeMap<TaskId, _> = assigned.map(|(id, job, task)| (id, (job, task))).collect();
+        self.has_exclusive_task = assigned.values().any(|(job, _)| job.spec.is_exclusive());
         self.local_tasks.retain(|id, local| assigned.contains_key(id) || local.is_busy_or_failed());
         for (id, (job, task)) in assigned {
             let (cause, local) =
@@ -375,6 +383,7 @@ impl Jobs {
             record: TaskRecord::for_attempt(&self.records_dir, task, attempt),
             node: self.me.id,
             names: Arc::clone(&self.names),
+            scratch: Arc::clone(&self.options.scratch),
             starter: self.starter.clone(),
             agent_socket: self.options.agent_socket.clone(),
             wardens_dir: self.options.dirs.wardens_dir(),

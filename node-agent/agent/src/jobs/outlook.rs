@@ -103,7 +103,7 @@ impl RunningTask {
             obstacle,
             away: AwayPart::default(),
             families: Vec::new(),
-            has_periodic_checkpoints: job.spec.options.checkpoint_interval_ms.is_some(),
+            has_periodic_checkpoints: job.spec.options.newer.checkpoint_interval_ms.is_some(),
             claim: claim.map(|claim| Box::new(claim) as Box<dyn Send>),
         };
         for family in programs.families.away_or_moving() {

@@ -142,8 +142,11 @@ impl Jobs {
     ) -> impl Future<Output = Result<(OutputChunk, u64), TaskError>> + use<> {
         let record = TaskRecord::for_attempt(&self.records_dir, task, attempt);
         let [stdout, stderr] = output_files(job, task.index, &self.me.name);
-        let (path, shown_as_stdout) =
-            if position.stream == Stream::Out { (stdout, None) } else { (stderr, stdout) };
+        let (path, shown_as_stdout) = match position.stream {
+            Stream::Out => (stdout, None),
+            Stream::Err => (stderr, stdout),
+            Stream::Steps => (None, None),
+        };
         let is_origin = job.origin == self.me.id;
         let is_restricted = !is_origin && !self.options.allow_root;
         let file = path.map(|path| RedirectedOutput {
@@ -219,6 +222,13 @@ async fn read_remote_output(
 }
 
 fn read_output(record: &TaskRecord, position: OutputPosition) -> Result<(OutputChunk, u64), TaskError> {
+    if position.stream == Stream::Steps {
+        let lines = record.step_lines().map_err(TaskError::UnreadableOutput)?;
+        let rest =
+            usize::try_from(position.offset).ok().and_then(|start| lines.get(start..)).unwrap_or_default();
+        let bytes = rest[..rest.len().min(STEP_BYTES_PER_REPLY)].to_vec();
+        return Ok((OutputChunk { offset: position.offset, bytes, turns: Vec::new() }, 0));
+    }
     let status = record.status().map_err(TaskError::UnreadableOutput)?;
     let dropped_bytes = status.map_or(0, |status| status.dropped_bytes);
     let chunk =
@@ -229,3 +239,5 @@ fn read_output(record: &TaskRecord, position: OutputPosition) -> Result<(OutputC
     }
     Ok((chunk, dropped_bytes))
 }
+
+const STEP_BYTES_PER_REPLY: usize = 256 * jobs::steps::LINE_BYTES;

@@ -63,6 +63,7 @@ pub(super) fn describe(job: &Job, index: Option<u32>, only_failed: bool) -> Resu
     spec.name.take_if(|_| !job.is_finished());
     // The dependencies may have failed or been evicted since, and either would refuse the new job.
     spec.after.clear();
+    spec.options.newer.conditions.clear();
     // An earlier release may have stored more repeats than a submission may have.
     spec.nodes.remove_repeats();
     spec.not_nodes.remove_repeats();

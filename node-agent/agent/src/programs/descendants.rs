@@ -188,8 +188,10 @@ impl ProcessRegistry {
     /// Returns whether a process may run at `node`: either it has no job, or its job's node constraints allow it.
     pub(crate) fn job_allows_node(&self, state: &cluster::State, pid: u32, node: &str) -> bool {
         let job = self.attempt_of(pid).and_then(|attempt| state.queue.job(attempt.task.job));
-        // A task that holds devices stays at its home, about which no caller asks.
-        job.is_none_or(|job| job.spec.allows_node(node) && !job.spec.needs_devices())
+        // A task that holds devices or a whole node stays at its home, about which no caller asks.
+        job.is_none_or(|job| {
+            job.spec.allows_node(node) && !job.spec.needs_devices() && !job.spec.is_exclusive()
+        })
     }
 
     /// Scans `/proc` for new descendants of runs, and starts managing them.

@@ -68,6 +68,7 @@ impl Fixture {
             settings: protocol::api::AgentSettings::default(),
             metrics_addr: None,
             shutdown_timeout: std::time::Duration::ZERO,
+            scratch: std::sync::Arc::default(),
             boot_patience: std::time::Duration::ZERO,
             withheld_resources: WithheldResources::default(),
             protocol_versions: Versions::default(),

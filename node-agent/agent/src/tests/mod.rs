@@ -75,6 +75,7 @@ fn alpha() -> TestAgent {
         settings: protocol::api::AgentSettings::default(),
         metrics_addr: None,
         shutdown_timeout: std::time::Duration::ZERO,
+        scratch: std::sync::Arc::default(),
         boot_patience: std::time::Duration::ZERO,
         withheld_resources: WithheldResources::default(),
         protocol_versions: Versions::for_agents(),

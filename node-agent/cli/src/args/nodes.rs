@@ -52,6 +52,12 @@ pub struct AgentArgs {
     /// Most seconds for which a shutdown of the machine waits while jobs are being saved or processes are migrating
     #[arg(long, value_name = "SECONDS", default_value_t = 1500, value_parser = clap::value_parser!(u32).range(20..=86_400))]
     pub shutdown_timeout: u32,
+    /// Directory in which each task gets its scratch directory. All users must be able to write to it, as to /var/tmp
+    #[arg(long, value_name = "DIR", default_value = jobs::scratch::DEFAULT_BASE)]
+    pub scratch_dir: std::path::PathBuf,
+    /// Make a task's scratch directory its TMPDIR too
+    #[arg(long)]
+    pub scratch_is_tmpdir: bool,
     /// Seconds after a reboot for which jobs wait for missing files, such as a home directory that is mounted late
     #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u32).range(0..=86_400))]
     pub boot_patience: u32,

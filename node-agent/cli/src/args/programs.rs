@@ -14,9 +14,12 @@ use crate::values;
 #[derive(Debug, Args)]
 pub struct RunArgs {
     /// Tell make, Python, R, MPI and others to start this many processes; `all` is the number that `homing nproc`
-    /// prints. Your own settings take precedence
+    /// prints. Every make below the program becomes parallel, even `make clean all`. Your own settings take precedence
     #[arg(long, value_name = "N|all", value_parser = parse_core_count)]
     pub cores: Option<CoreCount>,
+    /// With --cores, leave MAKEFLAGS as it is
+    #[arg(long, requires = "cores")]
+    pub no_makeflags: bool,
     /// When the program ends, print the nodes used, the CPU time away, the estimated gain and the main obstacle. As
     /// under time(1), the program gets a PID of its own
     #[arg(long)]

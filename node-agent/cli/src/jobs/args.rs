@@ -26,6 +26,13 @@ pub struct SubmitArgs {
     /// Maximum number of --batch lines to run at a time
     #[arg(long, value_name = "N", requires = "batch", conflicts_with = "command", value_parser = clap::value_parser!(u32).range(1..))]
     pub at_most: Option<u32>,
+    /// Tell make, Python, R, MPI and others to start as many processes as --cpus reserves, like `homing run --cores`. Every
+    /// make in the job becomes parallel
+    #[arg(long)]
+    pub parallel: bool,
+    /// With --parallel, leave MAKEFLAGS as it is
+    #[arg(long, requires = "parallel")]
+    pub no_makeflags: bool,
     /// Apply the script's #SBATCH lines, and give it the environment and output file that Slurm would
     #[arg(long)]
     pub sbatch: bool,

@@ -126,8 +126,9 @@ fn each_field_of_scontrol_update_does_what_its_option_of_sbatch_does() {
 #[test]
 fn a_step_of_srun_applies_or_refuses_each_of_slurms_spellings() {
     // A step has its own meaning for these, and `--nodes` only refuses.
-    let is_shared =
-        |spelling: &&Spelling| !["exclusive", "gpus-per-task", "nodes"].contains(&first_entry(spelling).name);
+    let is_shared = |spelling: &&Spelling| {
+        !["exclusive", "gpus-per-task", "nodes", "time"].contains(&first_entry(spelling).name)
+    };
     for spelling in spellings().filter(is_shared) {
         let entry = first_entry(spelling);
         let (value, written) = (slurm_cases(entry).remove(0).0, format!("--{}", entry.name));
@@ -135,13 +136,16 @@ fn a_step_of_srun_applies_or_refuses_each_of_slurms_spellings() {
         let unknown = Failure::from(OptionError::Unknown(written.clone()));
         let mut expected = Draft::for_slurm();
         expected.set_slurm(&Given { name: entry.name, written, value: Some(value.into()) }).unwrap();
-        match (spelling.scope, slurm::Step::parse(vec![long.into(), "true".into()], u32::MAX)) {
+        match (
+            spelling.scope,
+            slurm::Step::parse(vec![long.into(), "true".into()], u32::MAX).map_err(Failure::from),
+        ) {
             (Scope::Step, Ok(step)) => assert_eq!(format!("{:?}", step.job), format!("{expected:?}")),
             // The step's job has no GPUs.
             (Scope::Step, Err(failure))
                 if failure.code == ExitCode::Refused && expected.slurm.gpus().is_some() => {}
             (Scope::WholeJob, Err(failure)) if failure.code == ExitCode::Usage && failure != unknown => {}
-            (Scope::BatchJob, Err(failure)) if failure == unknown => {}
+            (Scope::BatchJob, Err(failure)) if failure.code == ExitCode::Usage => {}
             (_, other) => panic!("{spelling:?}: {other:?}"),
         }
     }

@@ -42,7 +42,11 @@ fn final_usage(row: &JobRow) -> Option<&RecordedUsage> {
 fn note_cell(row: &JobRow) -> String {
     let (finished, running) = (row.done + row.failed, row.running);
     let total = row.waiting + running + finished;
-    let tasks = row.array.as_ref().map(|_| format!("{finished} of {total} finished, {running} running"));
+    // The note of a finished array says how many have failed.
+    let failed =
+        if row.failed > 0 && finished < total { format!(", {} failed", row.failed) } else { String::new() };
+    let tasks =
+        row.array.as_ref().map(|_| format!("{finished} of {total} finished{failed}, {running} running"));
     tasks.iter().chain([&row.note]).filter(|note| !note.is_empty()).join("; ")
 }
 

@@ -66,7 +66,7 @@ pub(super) fn read(args: &mut SubmitArgs, current_dir: &Path) -> Result<Submissi
     let complete = |job: Draft| job.with(&directives).with(&args.options.0);
     let mut job = complete(Draft::default());
     if args.sbatch {
-        let request = Request::read(text.as_deref().unwrap_or_default());
+        let request = Request::read(text.as_deref().unwrap_or_default(), &[]);
         let mut request = request.map_err(|failure| {
             invalid_file(name, &failure.what).with_advice("fix that line of the file, or that variable")
         })?;

@@ -111,6 +111,7 @@ mod tests {
             end_hook: text("h"),
             is_preemptible: true,
             checkpoint_interval_ms: Some(8000),
+            failures_max: Some(9),
             ..RequestDetails::default()
         };
         let details = TaskDetails {
@@ -135,7 +136,7 @@ mod tests {
             shown(&details),
             "account a; comment c; cpus 4; resources gpu=2; mem 5 B; mem-limit 6 B; time-limit 9.0 s; priority 7; \
              preemptible yes; after 1; after-any 2; node n1; not-node n2; partition p; \
-             signal 10 to the shell, 5.0 s before the limit; retries 3; checkpoint-every 8.0 s; restart always; on-end h; workdir /w; \
+             signal 10 to the shell, 5.0 s before the limit; retries 3; max-fails 9; checkpoint-every 8.0 s; restart always; on-end h; workdir /w; \
              stdin i; stdout o; stderr e"
         );
         assert_eq!(

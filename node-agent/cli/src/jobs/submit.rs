@@ -17,6 +17,8 @@ use super::new_job::{SlurmUse, Submission};
 use super::preflight;
 use super::script::stored;
 use crate::args::CommonArgs;
+use crate::args::CoreCount;
+use crate::run::cores;
 use crate::{OrFail, print_report, print_status};
 
 pub(crate) async fn submit_job(common: &CommonArgs, mut args: SubmitArgs) -> Result<u8, Failure> {
@@ -31,6 +33,15 @@ pub(crate) async fn submit_job(common: &CommonArgs, mut args: SubmitArgs) -> Res
     if submission.job.slurm.is_exclusive {
         reserve_whole_node(&mut JobClient::connect(&common.agent_socket()).await?, &mut submission.job)
             .await?;
+    }
+    if args.parallel {
+        let count = Some(CoreCount::Exactly(submission.job.cpus().max(1).try_into().unwrap_or(u16::MAX)));
+        let added = cores::variables(common, count, args.no_makeflags).await?;
+        // The job's own definitions come later, and so count.
+        submission
+            .job
+            .variables
+            .splice(..0, added.into_iter().map(|(name, value)| format!("{name}={value}").into()));
     }
     let (mut job, slurm) = submission.into_job(&current_dir)?;
     preflight::warnings(&job.spec).iter().for_each(|warning| print_status(common, warning));
@@ -136,6 +147,10 @@ async fn send_submission(
         match agent.request(&JobRequest::Submit { submission_id, job: job.clone() }).await {
             // A script must also run in a cluster that has nodes of earlier releases.
             Err(failure) if failure.code == ExitCode::Version => {
+                if let Some(warning) = slurm::batch::job::share_node(&mut job.spec) {
+                    warnings.push(warning);
+                    continue;
+                }
                 let options = &mut job.spec.options;
                 let has_slurm_variables = &mut job.spec.setting.has_slurm_variables;
                 if let Some(lacking) = drop_dispensable(options, slurm.is_requested, &failure.why.join("; "))

@@ -21,9 +21,10 @@ pub(crate) async fn print_usable_cores(common: &CommonArgs, json: bool) -> Resul
 }
 
 /// Returns the variables to add to the program's environment.
-pub(super) async fn variables(
+pub(crate) async fn variables(
     common: &CommonArgs,
     count: Option<CoreCount>,
+    leaves_makeflags: bool,
 ) -> Result<Vec<(&'static str, String)>, Failure> {
     let count = match count {
         None => return Ok(Vec::new()),
@@ -34,7 +35,7 @@ pub(super) async fn variables(
     let lacks_ipv4 = fs::read_to_string("/proc/net/route").is_ok_and(|table| table.lines().count() <= 1);
     let all = VARIABLES.iter().chain(lacks_ipv4.then_some(&("OMPI_MCA_btl_tcp_if_include", "lo")));
     let (mut added, mut kept) = (Vec::new(), Vec::new());
-    for (name, template) in all {
+    for (name, template) in all.filter(|(name, _)| !(leaves_makeflags && *name == "MAKEFLAGS")) {
         let value = template.replace("{}", &count);
         match env::var(name) {
             Err(VarError::NotPresent) => added.extend((!is_configured(name)).then_some((*name, value))),

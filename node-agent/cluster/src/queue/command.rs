@@ -216,6 +216,15 @@ pub enum Command {
         /// Set if it could not.
         unusable: Option<super::UnusableCheckpoint>,
     },
+    /// The home reports that it has the steps of an attempt that is about to end.
+    UsedSteps {
+        /// The running task.
+        task: TaskId,
+        /// Attempt number.
+        attempt: u32,
+        /// The task's home node.
+        node: NodeId,
+    },
 }
 
 /// A job submission.

@@ -142,6 +142,9 @@ pub struct TaskMarks {
     /// Whether the running task is to be suspended, or could not be.
     #[serde(default)]
     pub suspend_request: Option<Box<SuspendRequest>>,
+    /// Whether the home of an attempt has kept its steps. It needs storage format 4.
+    #[serde(default, skip_serializing_if = "crate::format::is_default")]
+    pub has_steps: bool,
 }
 
 /// The lifecycle state of a task.

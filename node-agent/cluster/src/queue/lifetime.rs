@@ -19,7 +19,17 @@ impl Queue {
     /// Adds a job to the queue if it is valid and there is room.
     pub(super) fn submit(&mut self, submission: Submission) -> Result<Reply, Refused> {
         let spec_bytes = self.check_submission(&submission)?;
-        Ok(Reply::Submitted { job: self.add_job(submission, spec_bytes) })
+        let (conditions, at_unix_ms) = (&submission.spec.options.newer.conditions, submission.at_unix_ms);
+        let finished = conditions.iter().map(|it| it.job).filter(|job| !self.unfinished.contains(job));
+        // The new job may evict them.
+        let finished: OrdMap<u64, Arc<Job>> =
+            finished.filter_map(|id| Some((id, Arc::clone(self.job(id)?)))).collect();
+        let job = self.add_job(submission, spec_bytes);
+        for other in finished.values() {
+            self.cancel_for_conditions(job, other, at_unix_ms);
+        }
+        self.finish_job_if_done(job, at_unix_ms);
+        Ok(Reply::Submitted { job })
     }
 
     /// Adds a job under the next job number, which it returns, after evicting finished jobs to make room.
@@ -30,7 +40,9 @@ impl Queue {
         let id = self.last_job_id;
         self.last_job_id += u64::from(spec.reserved_task_numbers());
         let live = |after: &u64| self.unfinished.contains(after);
-        let waits_for: BTreeSet<u64> = spec.after.iter().map(|after| after.job).filter(live).collect();
+        let named = spec.options.newer.conditions.iter().map(|condition| condition.job);
+        let waits_for: BTreeSet<u64> =
+            spec.after.iter().map(|after| after.job).chain(named).filter(live).collect();
         for after in &waits_for {
             self.dependents.entry(*after).or_default().insert(id);
         }
@@ -98,6 +110,12 @@ impl Queue {
                 return Err(Refused::DependencyFailed { job: job.id, how: describe_failure(job, end) });
             }
         }
+        for condition in &spec.options.newer.conditions {
+            let job = self.job_if_owner_or_root(condition.job, owner.uid)?;
+            if let Some(index) = condition.index.filter(|index| !job.has_task(*index)) {
+                return Err(Refused::NoSuchTask { job: job.id, index });
+            }
+        }
         Ok(spec_bytes)
     }
 
@@ -131,6 +149,12 @@ impl Queue {
                 if let Some(how) = failure.as_ref().filter(|_| needs_success) {
                     let reason = format!("job {id}, which it waits for, {how}");
                     self.cancel_waiting_tasks(waiting, &reason, at_unix_ms);
+                    to_check.push(waiting);
+                } else if self
+                    .job(id)
+                    .cloned()
+                    .is_some_and(|job| self.cancel_for_conditions(waiting, &job, at_unix_ms))
+                {
                     to_check.push(waiting);
                 }
             }

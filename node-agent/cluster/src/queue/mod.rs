@@ -35,6 +35,7 @@ use crate::StorageFormat;
 
 mod array;
 mod command;
+mod conditions;
 mod device;
 mod end_hook;
 mod gain;
@@ -65,6 +66,7 @@ mod usage;
 
 pub use array::{ARRAY_TASKS_MAX, ArrayError, TaskArray};
 pub use command::{Command, Refused, Reply, Submission};
+pub use conditions::{Condition, JobEvent};
 pub use device::SHAREABLE_OUTPUT_PATHS;
 pub use end_hook::END_HOOK_TIME_LIMIT_MS;
 pub use gain::{GainBasis, RunCoverage, RunObstacle};
@@ -75,7 +77,7 @@ pub use job::{
 pub use ledger::{Ledger, ReservedTime, Totals, hour_start};
 pub use memory::{GuestReservation, HomeWait, MemoryPlace};
 pub use node_list::NodeList;
-pub use options::{EarlySignal, JobOptions, SignalTarget};
+pub use options::{EarlySignal, JobOptions, NewerOptions, SignalTarget};
 pub use reserve::{QueueUsage, leaves_reserved_capacity};
 pub use resources::{
     DEVICES_MAX, Devices, GPU_RESOURCE, check_devices, check_resource_name, describe_devices,
@@ -189,6 +191,11 @@ impl Queue {
             Command::GuestCpu { task, attempt, node, cpu_ms } => {
                 self.complete_guest_cpu(task, attempt, node, &cpu_ms)?
             }
+            Command::UsedSteps { task, attempt, node } => {
+                let job = self.job_of_task_mut(task)?;
+                job.running_attempt(task, attempt, node)?;
+                job.tasks.entry(task.index).or_default().marks.has_steps = true;
+            }
             Command::UsedStoredScript { task, attempt, node } => {
                 self.mark_stored_script_used(task, attempt, node)?
             }
@@ -262,14 +269,14 @@ impl Queue {
 
     /// Returns the jobs that may start tasks once they [have begun](Job::has_begun), ordered by priority and then by age.
     ///
-    /// Each job comes with the maximum number of its tasks that may start. [`Job::waiting_tasks`] iterates over those
+    /// Each job comes with the maximum number of its tasks that may start. [`Queue::released_tasks`] iterates over those
     /// tasks.
     #[must_use]
     pub fn startable_jobs(&self) -> Vec<(&Arc<Job>, u32)> {
         let singletons = self.waiting_singletons();
-        let released = self
-            .unfinished_jobs()
-            .filter(|job| !job.held && job.waits_for.is_empty() && !singletons.contains_key(&job.id));
+        let released = self.unfinished_jobs().filter(|job| {
+            !job.held && self.awaited_jobs(job).next().is_none() && !singletons.contains_key(&job.id)
+        });
         let mut ready: Vec<_> = released.map(|job| (job, job.startable_task_count())).collect();
         ready.retain(|(_, count)| *count > 0);
         ready.sort_by_key(|(job, _)| job.sort_key());
@@ -291,6 +298,7 @@ impl Queue {
             Command::Started { node: home, .. }
             | Command::SuspendRefused { node: home, .. }
             | Command::CheckpointChecked { node: home, .. }
+            | Command::UsedSteps { node: home, .. }
             | Command::UsedStoredScript { node: home, .. }
             | Command::MoveMemory { node: home, .. }
             | Command::AwaitHome { node: home, .. }

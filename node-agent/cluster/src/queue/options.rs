@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{JobSpec, SpecError, StoredScript, check_label};
+use super::{Condition, JobSpec, SpecError, StoredScript, check_label};
 use crate::format::{StorageFormat, is_default};
 
 /// The part of a job's description that release 0.2.0 lacks. It is one field, because only a struct's last field can be
@@ -45,9 +45,24 @@ pub struct JobOptions {
     /// Whether a running task is suspended for a job of higher priority.
     #[serde(default)]
     pub is_preemptible: bool,
-    /// The time between the periodic checkpoints of a running task. It needs storage format 4.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// The settings that need storage format 4.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub newer: NewerOptions,
+}
+
+/// The part of a job's description that release 0.3.0 lacks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewerOptions {
+    /// The time between the periodic checkpoints of a running task.
     pub checkpoint_interval_ms: Option<u64>,
+    /// The dependencies that [`JobSpec::after`] cannot express.
+    pub conditions: Vec<Condition>,
+    /// The number of an array's failed tasks at which the waiting ones are cancelled.
+    pub failures_max: Option<u32>,
+    /// Whether each task has its home to itself, and the node that it prefers.
+    pub exclusive_node: Option<String>,
+    /// Whether that node is the last choice instead, because others submit there and all nodes have the job's files.
+    pub prefers_other_node: bool,
 }
 
 /// A signal that a task gets before its time limit.
@@ -79,18 +94,21 @@ impl JobOptions {
     /// Returns the oldest storage format that can express these settings.
     #[must_use]
     pub fn required_format(&self) -> StorageFormat {
-        match self.checkpoint_interval_ms {
-            Some(_) => StorageFormat::V4,
-            None if is_default(self) => StorageFormat::V1,
-            None => StorageFormat::V3,
+        match () {
+            () if is_default(self) => StorageFormat::V1,
+            () if is_default(&self.newer) => StorageFormat::V3,
+            () => StorageFormat::V4,
         }
     }
 
     pub(super) fn check(&self) -> Result<(), SpecError> {
         let texts = [("name", &self.name), ("comment", &self.comment), ("account", &self.account)];
-        for (what, text) in
-            texts.into_iter().chain([("partition", &self.partition), ("port", &self.console_port)])
-        {
+        let others = [
+            ("partition", &self.partition),
+            ("port", &self.console_port),
+            ("node", &self.newer.exclusive_node),
+        ];
+        for (what, text) in texts.into_iter().chain(others) {
             let is_invalid = |text: &String| text.len() > TEXT_BYTES_MAX || text.contains(char::is_control);
             if text.as_ref().is_some_and(is_invalid) {
                 return Err(SpecError::InvalidText(what));
@@ -108,7 +126,7 @@ impl JobOptions {
 
 impl JobSpec {
     pub(super) fn check_periodic_checkpoints(&self) -> Result<(), SpecError> {
-        let Some(interval_ms) = self.options.checkpoint_interval_ms else { return Ok(()) };
+        let Some(interval_ms) = self.options.newer.checkpoint_interval_ms else { return Ok(()) };
         if !CHECKPOINT_INTERVALS_MS.contains(&interval_ms) {
             return Err(SpecError::CheckpointInterval);
         }
@@ -118,6 +136,12 @@ impl JobSpec {
             .or(is_interactive)
             .or(never_restarts)
             .map_or(Ok(()), |why| Err(SpecError::NoCheckpoints(why)))
+    }
+
+    /// Returns whether each task has its home to itself.
+    #[must_use]
+    pub fn is_exclusive(&self) -> bool {
+        self.options.newer.exclusive_node.is_some()
     }
 
     /// Returns the job's name, whether or not it is unique.

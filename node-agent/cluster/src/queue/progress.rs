@@ -19,6 +19,9 @@ impl Queue {
     ) -> Result<(), Refused> {
         let is_singleton = self.job(id.job).is_some_and(|job| job.spec.options.is_singleton);
         let has_namesake = is_singleton && self.waiting_singletons().contains_key(&id.job);
+        let is_dependent = self.job(id.job).is_some_and(|job| {
+            self.awaited_jobs(job).next().or_else(|| self.awaited_counterpart(job, id.index)).is_some()
+        });
         let job = self.job_of_task_mut(id)?;
         if job.running_attempt(id, attempt, node).is_ok() {
             return Ok(());
@@ -26,7 +29,7 @@ impl Queue {
         let task = job.tasks.get(&id.index);
         let is_next = job.retry_queue.contains(&id.index) || task.is_none() && job.next_unstarted.is_some();
         let current_attempt = task.map_or(0, |task| task.attempt);
-        let is_released = !job.held && job.waits_for.is_empty() && !has_namesake && job.has_begun(at_unix_ms);
+        let is_released = !job.held && !is_dependent && !has_namesake && job.has_begun(at_unix_ms);
         let has_place = match task.and_then(Task::suspension) {
             Some(suspension) => suspension.node == node,
             None => job.has_room_for_new_task(),
@@ -147,6 +150,7 @@ impl Queue {
             end = end.with_truncated_reason(count);
         }
         (task.marks.last_suspension, task.marks.suspend_request) = (None, None);
+        let is_success = end.is_success();
         if will_retry {
             task.attempt += 1;
             if std::mem::take(&mut task.marks.is_requeue_requested) {
@@ -166,6 +170,9 @@ impl Queue {
             job.end_task(id.index, end, at_unix_ms);
         }
         self.running.remove(&id);
+        if !is_success {
+            self.limit_failures(id.job, at_unix_ms);
+        }
         self.finish_job_if_done(id.job, at_unix_ms);
     }
 
@@ -316,7 +323,7 @@ impl Job {
     }
 
     /// Advances to the next task that was never started, if the current one has been started or cancelled.
-    fn advance_next_unstarted(&mut self) {
+    pub(super) fn advance_next_unstarted(&mut self) {
         let array = self.spec.array.as_ref();
         while let Some(index) = self.next_unstarted.filter(|index| self.tasks.contains_key(index)) {
             self.next_unstarted = array.and_then(|array| array.next(index));

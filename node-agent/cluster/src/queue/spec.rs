@@ -213,8 +213,9 @@ impl JobSpec {
         if self.priority > PRIORITY_MAX {
             return Err(SpecError::PriorityTooHigh(self.priority));
         }
-        if self.after.len() > DEPENDENCIES_MAX {
-            return Err(SpecError::TooManyDependencies(self.after.len()));
+        let dependencies = self.after.len() + self.options.newer.conditions.len();
+        if dependencies > DEPENDENCIES_MAX {
+            return Err(SpecError::TooManyDependencies(dependencies));
         }
         if self.time_limit_ms == Some(0) {
             return Err(SpecError::ZeroTimeLimit);

@@ -126,6 +126,9 @@ impl Queue {
                     "its cores and memory can be changed only while none of its tasks runs or is suspended",
                 ));
             }
+            JobChange::Cpus(_) if job.spec.is_exclusive() => {
+                return Err(invalid("it has all cores of a node"));
+            }
             JobChange::Cpus(cpus) if cpus.max(1) < job.spec.slurm_number("SLURM_NTASKS").unwrap_or(0) => {
                 return Err(invalid("it needs a core for each of its --ntasks"));
             }

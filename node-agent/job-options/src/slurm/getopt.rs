@@ -150,8 +150,10 @@ pub struct Entry {
     pub name: &'static str,
     /// The short name.
     pub letter: Option<char>,
-    needs_value: bool,
-    takes_value: bool,
+    /// Whether it must have a value.
+    pub needs_value: bool,
+    /// Whether it can have one.
+    pub takes_value: bool,
 }
 
 impl Arguments {

@@ -85,6 +85,10 @@ pub struct SlurmRequest {
     pub cpus_per_task: Option<u32>,
     /// Whether the job takes all cores of a node.
     pub is_exclusive: bool,
+    /// Whether `--get-user-env` was given.
+    pub wants_login_environment: bool,
+    /// Whether `--export` excludes the login environment too.
+    pub is_export_nil: bool,
     /// Variables that repeat the value of one option.
     pub echoed: BTreeMap<&'static str, String>,
     /// Warnings about what has no effect.

@@ -1,7 +1,8 @@
 //! Applies the options of sbatch(1) whose values need more than a line of the table.
 
 use cluster::queue::{
-    ARRAY_TASKS_MAX, DEVICES_MAX, JobChange, Restart, TaskArray, check_resource_name, limits,
+    ARRAY_TASKS_MAX, Condition, DEVICES_MAX, JobChange, JobEvent, Restart, TaskArray, check_resource_name,
+    limits,
 };
 use machine::clock::unix_ms;
 use machine::config;
@@ -97,6 +98,7 @@ pub(crate) fn requeue(job: &mut Draft, given: &Given) -> Result<(), OptionError>
 
 pub(crate) fn dependencies(job: &mut Draft, given: &Given) -> Result<(), OptionError> {
     (job.after, job.after_any, job.spec.options.is_singleton) = (Vec::new(), Vec::new(), false);
+    job.spec.options.newer.conditions.clear();
     for condition in given.value.iter().flat_map(|list| list.split(',')).filter(|item| !item.is_empty()) {
         let (list, jobs) = match condition.split_once(':') {
             _ if condition.contains('?') => {
@@ -109,11 +111,33 @@ pub(crate) fn dependencies(job: &mut Draft, given: &Given) -> Result<(), OptionE
                 job.spec.options.is_singleton = true;
                 continue;
             }
-            _ => return Err(given.unsupported("the conditions are afterok:JOB, afterany:JOB and singleton")),
+            _ => {
+                job.spec.options.newer.conditions.extend(conditions(given, condition)?);
+                continue;
+            }
         };
         list.extend(jobs.split(':').map(str::to_owned));
     }
     Ok(())
+}
+
+/// Parses `EVENT:JOB[_INDEX][:JOB...]`.
+fn conditions(given: &Given, text: &str) -> Result<Vec<Condition>, OptionError> {
+    let (name, jobs) = text.split_once(':').unwrap_or((text, ""));
+    let event = [JobEvent::Start, JobEvent::Failure, JobEvent::SameIndex]
+        .into_iter()
+        .find(|it| it.to_string() == name);
+    let Some(event) = event.filter(|_| !jobs.contains('+')) else {
+        return Err(given.unsupported("the conditions are after, afterany, aftercorr, afternotok, afterok and singleton, without a delay"));
+    };
+    let parse = |job: &str| {
+        let (job, index) = job.split_once('_').unwrap_or((job, "*"));
+        let index = if index == "*" { None } else { Some(index.parse().ok()?) };
+        Some(Condition { event, job: job.parse().ok()?, index })
+    };
+    jobs.split(':')
+        .map(|job| parse(job).ok_or_else(|| given.invalid(format!("`{job}` is not a job's number"))))
+        .collect()
 }
 
 pub(crate) fn nodes(given: &Given) -> Result<Vec<String>, OptionError> {
@@ -143,7 +167,7 @@ pub(crate) fn one_node(_: &mut Draft, given: &Given) -> Result<(), OptionError> 
 }
 
 pub(crate) fn exclusive(job: &mut Draft, given: &Given) -> Result<(), OptionError> {
-    if given.value.is_some() {
+    if given.value.as_deref().is_some_and(|value| value != "exclusive") {
         return Err(given.unsupported("a node cannot be reserved for a user or a class"));
     }
     job.slurm.is_exclusive = true;
@@ -165,6 +189,7 @@ pub(crate) fn export(job: &mut Draft, given: &Given) -> Result<(), OptionError> 
         c == ',' && !is_quoted
     });
     (job.inherits_all, job.variables) = (false, Vec::new());
+    job.slurm.is_export_nil = given.text()?.eq_ignore_ascii_case("nil");
     for item in items.filter(|item| !item.is_empty()) {
         match item.to_ascii_uppercase().as_str() {
             "ALL" => job.inherits_all = true,

@@ -31,6 +31,7 @@ impl NodeCapacity {
     /// Returns whether tasks of this job's program are known to be unable to migrate away from this node.
     pub(super) fn cannot_migrate_away(&self, spec: &JobSpec) -> bool {
         spec.needs_devices()
+            || spec.is_exclusive()
             || !self.immobile_programs.is_empty()
                 && self.immobile_programs.contains(&CommandHash::from_spec(spec))
     }
@@ -148,6 +149,7 @@ pub(super) fn subtract_task(home: NodeId, spec: &JobSpec, nodes: &mut [NodeCapac
     let home = &mut nodes[home_index];
     home.memory.reserved_bytes = home.memory.reserved_bytes.saturating_add(spec.memory_bytes);
     home.tasks += 1;
+    home.has_exclusive_task |= spec.is_exclusive();
     home.hold_devices(spec);
     let is_immobile = home.cannot_migrate_away(spec);
     if is_immobile {

@@ -113,6 +113,7 @@ pub fn find_place(queue: &Queue, job: &Job, nodes: &[NodeCapacity]) -> Result<Pl
         && let Some(home) = nodes.iter().find(|node| node.name == *home)
         && queue.format() >= StorageFormat::V3
         && can_start_away(job, home)
+        && !spec.is_exclusive()
         && !queue.needs_its_home(job.id)
         && possible_guests(home.id, spec, nodes).next().is_some()
     {

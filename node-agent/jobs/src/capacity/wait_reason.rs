@@ -13,6 +13,10 @@ pub enum WaitReason {
     HomeUnreachable(String),
     #[error("its home {0} is drained")]
     HomeDrained(String),
+    #[error("an exclusive job has its home {0} to itself")]
+    HomeIsExclusive(String),
+    #[error("it needs a node to itself, and none that it may use is empty")]
+    NoEmptyNode,
     #[error("{home} is already the home of {tasks} tasks, which is the limit")]
     HomeAtTaskLimit { home: String, tasks: usize },
     #[error("the disk of its home {0} is full or failing")]

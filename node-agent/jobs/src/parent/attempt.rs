@@ -306,7 +306,7 @@ impl<'a, N: AsyncFn(&[u8]), C: AsyncFn()> Attempt<'a, N, C> {
         }
         let is_long = started_at.elapsed() >= SYNCED_RUN_TIME_MIN
             || suspensions > 0
-            || launch.options.checkpoint_interval_ms.is_some();
+            || launch.options.newer.checkpoint_interval_ms.is_some();
         let end = self.check_exit(end, is_long, signals).await;
         if matches!(end, AttemptEnd::Lost { .. }) && self.pinned_record.periodic_checkpoint().is_some() {
             // The attempt continues from its checkpoint, so nothing may be left of it.

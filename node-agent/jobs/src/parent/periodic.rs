@@ -59,7 +59,7 @@ impl Periodic {
         pipes: &Arc<Vec<OwnedFd>>,
         copied: &Arc<CopyProgress>,
     ) -> Option<Periodic> {
-        let interval = Duration::from_millis(launch.options.checkpoint_interval_ms?);
+        let interval = Duration::from_millis(launch.options.newer.checkpoint_interval_ms?);
         let due_at = Instant::now() + interval.min(FIRST_DELAY_MAX);
         let heartbeats = tokio::spawn(write_heartbeats(record.clone()));
         Some(Periodic { interval, due_at, pipes: Arc::clone(pipes), copied: Arc::clone(copied), heartbeats })

@@ -40,6 +40,7 @@ use crate::launch::Launch;
 use crate::limits;
 use crate::output::{self, OutputWriter};
 use crate::record::{CheckpointKind, Mark, PendingRollback, RecordLock, StartedProcess, TaskRecord};
+use crate::scratch::TaskDirectory;
 use crate::script::AttemptScript;
 
 /// Why an attempt has not been resumed. No process of it is left.
@@ -308,6 +309,9 @@ impl Resumption<'_> {
         let Some(pending) = self.rollback else { return Ok(None) };
         let rollback = Rollback {
             is_shared: &|path| is_shared_by_tasks(self.launch, path),
+            is_private: &|path| {
+                TaskDirectory::of(self.launch).is_some_and(|directory| directory.contains(path))
+            },
             ended_at: UNIX_EPOCH + Duration::from_millis(pending.gone_unix_ms),
             is_agreed: self.guessed == GuessedFiles::OmitReported(SHARED_OUTPUTS_RECEIPT),
         };

@@ -113,6 +113,7 @@ impl AttemptReconciler {
             &self.wardens_dir,
         );
         launch.is_prefetched = is_prefetched;
+        self.scratch.assign(&mut launch).map_err(|error| super::classify_error("prepare it", &error))?;
         if launch.setting.has_slurm_variables {
             launch.setting.env.extend(slurm::variables(&self.job, index, attempt, &self.names));
         }

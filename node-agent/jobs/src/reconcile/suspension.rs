@@ -43,7 +43,7 @@ impl AttemptReconciler {
         &self,
         report: &mut Option<SuspensionReport>,
     ) -> Result<(), ReconcileError> {
-        if self.job.spec.options.checkpoint_interval_ms.is_some() && report.is_none() {
+        if self.job.spec.options.newer.checkpoint_interval_ms.is_some() && report.is_none() {
             let failure =
                 self.access_record("read its record", |record| Ok(record.take_unreported_failure())).await?;
             *report = failure.map(SuspensionReport::NotSaved);

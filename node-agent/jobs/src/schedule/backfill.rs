@@ -75,7 +75,10 @@ impl<'a> Backfill<'a> {
         task: ActiveTask<'a>,
     ) -> Option<u64> {
         let spec = &task.job.spec;
-        if spec.cpus == 0 && spec.memory_bytes == 0 && !spec.needs_devices() {
+        let mut waiting =
+            self.reservations.iter().map(|it| it.job).chain(self.blocked.iter().map(|(job, _)| *job));
+        let needs_nothing = spec.cpus == 0 && spec.memory_bytes == 0 && !spec.needs_devices();
+        if needs_nothing && !waiting.any(|job| job.spec.is_exclusive()) {
             return None;
         }
         while self.reservations.is_empty() {

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use cluster::queue::{DEFAULT_PRIORITY, Job, JobSpec, QueueOrder, Task, TaskId, UserLoad, UserShare};
+use cluster::queue::{DEFAULT_PRIORITY, Job, JobSpec, Queue, QueueOrder, Task, TaskId, UserLoad, UserShare};
 
 use super::{ActiveTask, Snapshot};
 use crate::capacity::{SuspendedAt, cpu_baseline};
@@ -80,7 +80,8 @@ impl<'s, 'a> Line<'s, 'a> {
             let (_, uid) = self.ranking.pop_first()?;
             let user = self.users.get_mut(&uid)?;
             let (job, count) = *user.jobs.front()?;
-            let tasks = user.tasks.get_or_insert_with(|| Box::new(startable_tasks(job, count)));
+            let tasks =
+                user.tasks.get_or_insert_with(|| Box::new(startable_tasks(self.snapshot.queue, job, count)));
             let is_available = |(task, _, suspended_at): &StartableTask| {
                 !claiming.contains_key(task)
                     && !skipped.contains(task)
@@ -147,12 +148,17 @@ impl UserLine<'_> {
 type StartableTask = (TaskId, u32, Option<SuspendedAt>);
 
 /// Iterates over the first `count` waiting tasks of a job. The suspended ones come first.
-fn startable_tasks(job: &Job, count: u32) -> impl Iterator<Item = StartableTask> {
+fn startable_tasks<'a>(
+    queue: &'a Queue,
+    job: &'a Job,
+    count: u32,
+) -> impl Iterator<Item = StartableTask> + 'a {
     let stored = |id: TaskId| job.stored_task(id.index);
     let suspended = job.suspended_tasks().map(move |(id, suspension)| {
         (id, stored(id).map_or(0, |task| task.attempt), Some(SuspendedAt::of(&job.spec, suspension)))
     });
-    let others = job.waiting_tasks().filter(move |(id, _)| stored(*id).and_then(Task::suspension).is_none());
+    let others =
+        queue.released_tasks(job).filter(move |(id, _)| stored(*id).and_then(Task::suspension).is_none());
     suspended.chain(others.map(|(id, attempt)| (id, attempt, None))).take(count as usize)
 }
 
@@ -162,6 +168,7 @@ fn has_same_needs(first: &Job, second: &Job) -> bool {
         || (a.cpus, a.memory_bytes, a.time_limit_ms) == (b.cpus, b.memory_bytes, b.time_limit_ms)
             && (&a.home, &*a.nodes, &*a.not_nodes, &a.resources)
                 == (&b.home, &*b.nodes, &*b.not_nodes, &b.resources)
+            && a.is_exclusive() == b.is_exclusive()
             // Whether a task can leave its home depends on its program.
             && (&a.program, &a.setting.dir) == (&b.program, &b.setting.dir)
 && (cpu_baseline(a), &a.setting.limits) == (cpu_baseline(b), &b.setting.limits)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster::queue::{EarlySignal, SubmissionRules};
+use cluster::queue::{Condition, EarlySignal, SubmissionRules};
 use serde::{Deserialize, Serialize};
 
 mod pages;
@@ -100,6 +100,15 @@ pub struct TaskDetails {
     pub peak_memory_bytes: u64,
     /// The details that only the owner and root may read.
     pub request: Option<Box<RequestDetails>>,
+    /// Whether its home may have steps of it that the caller can read.
+    #[serde(default, with = "transport::wire::added")]
+    pub may_have_steps: bool,
+    /// The ID of the group with which the job runs. An older agent does not report it.
+    #[serde(default, with = "transport::wire::added")]
+    pub gid: Option<u32>,
+    /// Whether it has its home to itself.
+    #[serde(default, with = "transport::wire::added")]
+    pub is_exclusive: bool,
 }
 
 /// The state of a task, with its cause.
@@ -181,6 +190,12 @@ pub struct RequestDetails {
     /// The time between its periodic checkpoints.
     #[serde(default, with = "transport::wire::added")]
     pub checkpoint_interval_ms: Option<u64>,
+    /// Its other dependencies.
+    #[serde(default, with = "transport::wire::added")]
+    pub conditions: Vec<Condition>,
+    /// The number of failed tasks at which the waiting ones are cancelled.
+    #[serde(default, with = "transport::wire::added")]
+    pub failures_max: Option<u32>,
 }
 
 /// The capacity of the cluster, as the scheduler of one node sees it.
@@ -211,6 +226,9 @@ pub struct NodeDetails {
     pub memory_bytes: u64,
     /// Number of devices, by resource.
     pub devices: BTreeMap<String, u32>,
+    /// Number of devices that tasks hold, by resource. A resource may be missing if none is held.
+    #[serde(default, with = "transport::wire::added")]
+    pub devices_held: BTreeMap<String, u32>,
 }
 
 /// Maximum length of [`DetailsQuery::jobs`].

@@ -52,7 +52,10 @@ impl Directives {
                     found.misspelt_line = found.misspelt_line.or(is_meant.then_some(line));
                 }
                 Some(_) if has_command => found.late_line = found.late_line.or(Some(line)),
-                Some(rest) => found.lines.push(Directive { line, text: rest.to_vec(), is_indented }),
+                Some(rest) => {
+                    let text = if keyword == "#HOMING" { rest } else { without_comment(rest) };
+                    found.lines.push(Directive { line, text: text.to_vec(), is_indented });
+                }
             }
         }
         found
@@ -71,6 +74,22 @@ impl Directives {
         let late = ignored(self.late_line, "it follows the first command");
         late.into_iter().chain(ignored(self.misspelt_line, "its keyword is not in capitals"))
     }
+}
+
+/// In Slurm, a `#` that is not quoted starts a comment even in the middle of a word.
+fn without_comment(text: &[u8]) -> &[u8] {
+    let (mut quote, mut is_escaped) = (None, false);
+    let start = text.iter().position(|byte| {
+        match *byte {
+            _ if std::mem::take(&mut is_escaped) => {}
+            b'\\' => is_escaped = true,
+            b'"' | b'\'' if quote.is_none_or(|open| open == *byte) => quote = quote.xor(Some(*byte)),
+            b'#' => return quote.is_none(),
+            _ => {}
+        }
+        false
+    });
+    &text[..start.unwrap_or(text.len())]
 }
 
 impl Directive {

@@ -2,6 +2,7 @@
 
 mod directives;
 pub mod job;
+mod pbs;
 mod request;
 pub mod script;
 pub mod variables;

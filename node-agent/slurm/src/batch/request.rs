@@ -1,17 +1,16 @@
 //! Reads the options of sbatch(1) from a script, from variables and from the command line.
 
 use std::ffi::OsString;
-use std::sync::LazyLock;
 
 use cluster::queue::limits;
 use itertools::Itertools;
 use job_options::Draft;
-use job_options::slurm::spellings;
 use machine::exit::{ExitCode, Failure};
 
-use super::{Directive, DirectiveError, Directives};
-use crate::getopt::{self, Arguments, Given, OptionTable};
-use crate::refusal;
+use super::{Directive, DirectiveError, Directives, pbs};
+use crate::getopt::{Arguments, Given};
+use crate::interface::SBATCH;
+use crate::{refusal, srun};
 
 /// The options from all sources.
 #[derive(Debug, Default)]
@@ -23,23 +22,29 @@ pub struct Request {
     /// Whether the command waits for the job.
     pub waits: bool,
     pub(crate) is_parsable: bool,
+    ignores_pbs: bool,
 }
 
 impl Request {
-    /// Reads the `#SBATCH` lines of a script, and then the `SBATCH_` variables, which override them.
+    /// Reads the `#SBATCH` and `#PBS` lines of a script, the `SBATCH_` variables and the options of a command line. Each
+    /// overrides those before it.
     ///
     /// # Errors
     /// Fails for an option that is unknown, unsupported or invalid.
-    pub fn read(script: &[u8]) -> Result<Request, Failure> {
+    pub fn read(script: &[u8], flags: &[Given]) -> Result<Request, Failure> {
         let mut directives = Directives::find(script, "#SBATCH");
         let indented = directives.remove_indented();
         let mut request = Request { job: Draft::for_slurm(), ..Request::default() };
         request.job.slurm.warnings.extend(directives.warnings().chain(indented));
         request.apply_directives(&directives.lines)?;
-        let from_variables = spellings().filter_map(|spelling| {
-            Given::from_environment(spelling.input_variable?, getopt::entries(spelling.entries).next()?.name)
-        });
-        request.apply(&from_variables.collect_vec())?;
+        let variables = SBATCH.variable_options()?;
+        if !request.ignores_pbs && variables.iter().chain(flags).all(|given| given.name != "ignore-pbs") {
+            let options = pbs::options(script, &mut request.job.slurm.warnings).map_err(usage)?;
+            options.iter().try_for_each(|given| request.set(given))?;
+        }
+        request.apply(&variables)?;
+        request.apply(flags)?;
+        request.job.slurm.warnings.extend(srun::options::refusals_in(script));
         Ok(request)
     }
 
@@ -51,9 +56,7 @@ impl Request {
 
     /// Prepares to read a command line of `sbatch`.
     pub(crate) fn arguments(words: Vec<OsString>) -> Arguments {
-        static TABLE: LazyLock<String> =
-            LazyLock::new(|| spellings().map(|spelling| spelling.entries).chain([OWN_OPTIONS]).join(" "));
-        Arguments::new(&TABLE, words)
+        SBATCH.arguments(words)
     }
 
     /// Applies the options of one source, which override those of earlier ones.
@@ -65,8 +68,6 @@ impl Request {
     fn apply_directives(&mut self, directives: &[Directive]) -> Result<(), Failure> {
         let mut all = Vec::new();
         for directive in directives {
-            let usage =
-                |error: DirectiveError| Failure { code: ExitCode::Usage, ..refusal(error.to_string()) };
             let in_line =
                 |failure: Failure| Failure { what: directive.error(&failure.what).to_string(), ..failure };
             let options = Request::arguments(directive.words().map_err(usage)?).only_options();
@@ -83,11 +84,15 @@ impl Request {
     }
 
     fn set(&mut self, given: &Given) -> Result<(), Failure> {
-        match given.name {
+        let warnings = &mut self.job.slurm.warnings;
+        match SBATCH.check(given.clone())?.name {
             "parsable" => self.is_parsable = true,
             "quiet" => self.is_quiet = true,
             "wait" => self.waits = true,
-            "test-only" => return Err(given.unsupported(NO_PREDICTION).into()),
+            "ignore-pbs" => self.ignores_pbs = true,
+            "get-user-env" => self.job.slurm.wants_login_environment = true,
+            "mail-type" if !given.text()?.eq_ignore_ascii_case("none") => warnings.push(NO_MAIL.to_owned()),
+            "tmp" => warnings.push(NO_DISK_RESERVATION.to_owned()),
             _ => {}
         }
         self.job.set_slurm(given).map_err(|error| match given.name {
@@ -121,10 +126,9 @@ fn check_one_kind_of_memory(options: &[Given]) -> Result<(), Failure> {
     }
 }
 
-const NO_PREDICTION: &str = "homing does not predict start times; remove it to submit the job";
+fn usage(error: DirectiveError) -> Failure {
+    Failure { code: ExitCode::Usage, ..refusal(error.to_string()) }
+}
 
-/// The options of sbatch that describe no job. Those after `wrap` cannot change a result.
-const OWN_OPTIONS: OptionTable = "parsable quiet:Q test-only wait:W wrap=
-    acctg-freq= clusters:M= contiguous cpu-freq= distribution:m= get-user-env? gpu-freq= gres-flags= hint= ignore-pbs
-    kill-on-invalid-dep= mail-type= mail-user= mem-bind= nice? no-kill:k? ntasks-per-core= ntasks-per-socket= oversubscribe:s
-    prefer= priority= profile= spread-job switches= threads-per-core= time-min= use-min-nodes verbose:v wait-all-nodes= wckey=";
+const NO_MAIL: &str = "homing sends no mail; `homing submit --on-end` runs a command when a job has finished";
+const NO_DISK_RESERVATION: &str = "--tmp reserves no space; the job's scratch directory is $SLURM_TMPDIR";

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use cluster::queue::{GPU_RESOURCE, TaskArray, WHOLE_CLUSTER_PARTITION};
 use job_options::Draft;
+use jobs::program::login;
 use jobs::slurm::host_name;
 use machine::accounts::look_up_user_name;
 
@@ -52,7 +53,7 @@ impl<'a> Allocation<'a> {
             ("SLURM_CPUS_PER_TASK", self.cpus_per_task),
             ("SLURM_NTASKS", self.tasks),
             ("SLURM_NPROCS", self.tasks),
-            ("SLURM_GPUS_ON_NODE", self.job.resources().remove(GPU_RESOURCE)),
+            ("SLURM_GPUS_ON_NODE", self.job.resources().remove(GPU_RESOURCE).filter(|count| *count > 0)),
             ("SLURM_ARRAY_TASK_COUNT", of_array(TaskArray::task_count)),
             ("SLURM_ARRAY_TASK_MIN", of_array(TaskArray::first)),
             ("SLURM_ARRAY_TASK_MAX", of_array(|array| array.indices().last().unwrap_or_default())),
@@ -61,6 +62,12 @@ impl<'a> Allocation<'a> {
         variables.extend(numbers.into_iter().filter_map(|(name, number)| Some((name, number?.to_string()))));
         variables.extend(self.memory_bytes.map(|bytes| ("SLURM_MEM_PER_NODE", (bytes >> 20).to_string())));
         variables.extend(self.requested.slurm.echoed.clone());
+        let own = &self.job.slurm;
+        let is_restricted =
+            own.echoed.contains_key("SLURM_EXPORT_ENV") && !self.job.inherits_all && !own.is_export_nil;
+        if own.wants_login_environment || is_restricted {
+            variables.insert(login::REQUEST_VARIABLE, "1".into());
+        }
         let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into()));
         variables.chain([("SLURM_SUBMIT_DIR".into(), submit_dir.into())]).collect()
     }
@@ -69,9 +76,7 @@ impl<'a> Allocation<'a> {
 /// Iterates over the variables that a job inherits from this process: the basic ones, or `all` but those that describe
 /// a task, because this process may itself be one.
 pub fn inherited(all: bool, is_for_slurm: bool) -> impl Iterator<Item = (OsString, OsString)> {
-    let is_basic = |name: &OsStr| {
-        name.to_str().is_some_and(|name| BASIC_VARIABLES.contains(&name) || name.starts_with("LC_"))
-    };
+    let is_basic = |name: &OsStr| name.to_str().is_some_and(login::is_basic);
     let describes_submitter = move |name: &OsStr| {
         name.to_str()
             .is_some_and(|name| jobs::launch::is_task_variable(name) || is_for_slurm && is_optional(name))
@@ -98,10 +103,6 @@ pub fn is_optional(name: &str) -> bool {
     ];
     name.strip_prefix("SLURM_").is_some_and(|rest| prefixes.iter().any(|prefix| rest.starts_with(prefix)))
 }
-
-/// Variables that every job inherits from the submitter, besides `LC_*`.
-const BASIC_VARIABLES: [&str; 10] =
-    ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LANGUAGE", "TZ", "VIRTUAL_ENV", "CONDA_PREFIX"];
 
 /// The values for a script that runs once on one node, and the defaults for options that it has not given.
 const FIXED: [(&str, &str); 11] = [

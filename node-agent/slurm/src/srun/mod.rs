@@ -1,42 +1,46 @@
-//! `srun`: runs a *step* inside a job, which is one or more copies of a program. Each copy has a *rank*.
+//! `srun`: runs a *step* inside a job, which is one or more copies of a program. Each copy is a *rank*.
 //!
-//! The copies are children of this process, so they belong to the job and migrate like its other processes. Outside a job,
+//! The ranks are descendants of this process, so they belong to the job and migrate like its other processes. Outside a job,
 //! `srun` submits an interactive one that runs the step.
 
 mod allocate;
-mod cores;
+mod input;
+mod ledger;
+mod multi_prog;
 pub(crate) mod options;
-mod shared_output;
+mod pmi;
+mod ranks;
+mod relay;
 mod supervise;
+mod tree;
 
-use std::collections::HashSet;
-use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStringExt;
+use std::ffi::{CString, OsString};
+use std::io::{self, PipeWriter, Write};
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::Path;
+use std::process::Command;
 
-use cluster::queue::{GPU_RESOURCE, OsBytes};
-use itertools::Itertools;
-use jobs::file_pattern::PatternValues;
-use jobs::signal::STEP_LAUNCHER_NAME;
-use jobs::slurm::TASK_PID_VARIABLE;
+use cluster::queue::GPU_RESOURCE;
+use jobs::signal::{STEP_LAUNCHER_NAME, STEP_SUPERVISOR_NAME};
+use jobs::steps::StepRecord;
 use machine::exit::{Failure, OrFail};
-use machine::user_files::{PathFd, open_input, open_output};
+use machine::pid::LocalPid;
+use machine::procfs;
+use machine::sys::namespaces::fork_child;
+use machine::sys::wait::Event;
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::unistd::getpgrp;
 use protocol::api::details::{DetailsPages, DetailsQuery};
-use protocol::api::job_client::JobClient;
-use rustix::fs::{Mode, OFlags};
 
-use self::options::Step;
-use self::shared_output::SharedOutput;
-use crate::batch::variables;
-use crate::print_message;
+use self::ledger::{Entry, Ledger};
+use self::options::{Step, StepError};
+use crate::{print_message, refusal, report};
 
 pub(crate) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -> Result<u8, Failure> {
     if let [first, program, arguments @ ..] = &args[..]
-        && first == COPY_ARGUMENT
+        && first == ranks::RANK_ARGUMENT
     {
-        return Ok(become_copy(program, arguments));
+        return Ok(ranks::become_rank(program, arguments));
     }
     let Some(cpus) = number("SLURM_CPUS_ON_NODE") else {
         let Some(variables) = variables_of_own_job(socket).await? else {
@@ -46,36 +50,110 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -
         let error = Command::new(program).arg0("srun").args(args).envs(variables).exec();
         return Err(error).or_fail("cannot run homing");
     };
-    let step = Step::parse(args, cpus)?;
-    let name = std::ffi::CString::new(STEP_LAUNCHER_NAME).or_fail("cannot name this process")?;
-    rustix::thread::set_name(&name).or_fail("cannot name this process")?;
-    let _cores = step.exclusive_cores.and_then(|count| cores::wait_for(count, cpus));
-    let streams = [rustix::stdio::stdout(), rustix::stdio::stderr()];
-    let output = match step.has_labels {
-        true => SharedOutput::by_rank(),
-        false => SharedOutput::new(streams, step.ranks).or_fail("cannot create a pipe")?,
-    };
-    let mut opened = HashSet::new();
-    let locate = |dir: &Path| PathFd::locate(dir).or_fail(format!("cannot enter {}", dir.display()));
-    let workdir = Some(step.job.workdir()).filter(|dir| *dir != Path::new("")).map(locate).transpose()?;
-    let commands =
-        (0..step.ranks).map(|rank| command_for(&step, rank, workdir.as_ref(), &output, &mut opened));
-    supervise::run(commands.collect::<Result<_, _>>()?, output.into_copiers(), &step)
+    let step = Step::parse(args, cpus).map_err(fail_job_if_unsupported)?;
+    // Each rank would be a program of its own, or fail. One rank works unless it initialises MPI.
+    let lacks_pmix = || fail_job(refusal(NO_PMIX));
+    if step.ranks > 1 && ranks::needs_pmix(&step) {
+        return Err(lacks_pmix());
+    }
+    let status = launch(&step, cpus)?;
+    if status != 0 && ranks::needs_pmix(&step) {
+        report("srun", &lacks_pmix());
+    }
+    Ok(status)
 }
 
-/// Executes the program of a copy, whose environment names its own PID. Returns the error number if that fails.
-fn become_copy(program: &OsStr, arguments: &[OsString]) -> u8 {
-    let error =
-        Command::new(program).args(arguments).env(TASK_PID_VARIABLE, std::process::id().to_string()).exec();
-    print_message("srun", &format!("error: execve(): {}: {error}", program.display()));
-    error.raw_os_error().and_then(|errno| u8::try_from(errno).ok()).unwrap_or(1)
+fn fail_job_if_unsupported(StepError { failure, is_unsupported }: StepError) -> Failure {
+    if is_unsupported { fail_job(failure) } else { failure }
+}
+
+/// A script without `set -e` would go on, and its job would count as completed without a step that Slurm would have run.
+fn fail_job(mut failure: Failure) -> Failure {
+    if Ledger::of_own_job().is_some_and(|ledger| ledger.record_refusal().is_ok()) {
+        failure.next = Some("the job will count as failed".to_owned());
+    }
+    failure
+}
+
+/// Waits for the step's cores, and then for its [supervisor](supervise). Returns the step's status.
+fn launch(step: &Step, cpus: u32) -> Result<u8, Failure> {
+    set_name(STEP_LAUNCHER_NAME)?;
+    // While it is ignored, no child can be waited for.
+    machine::sys::signal::set_default_action(libc::SIGCHLD);
+    let program = Path::new(&step.program).file_name().unwrap_or_default().to_string_lossy();
+    let name = step.job.spec.any_name().unwrap_or(&program).to_owned();
+    let record = StepRecord {
+        ranks: step.ranks.into(),
+        cores: if step.is_exact { step.cores.min(cpus) } else { cpus }.into(),
+        name,
+        ..StepRecord::default()
+    };
+    let mut entry = Entry::start(record, if step.overlaps { 0 } else { step.cores }, cpus);
+    let (mask, cannot_start) = (supervise::handled_signals(), "cannot start the step");
+    mask.thread_block().or_fail(cannot_start)?;
+    rustix::process::set_child_subreaper(Some(rustix::process::getpid())).or_fail(cannot_start)?;
+    let (receiver, sender) = io::pipe().or_fail(cannot_start)?;
+    let mut sender = Some(sender);
+    let supervisor = fork_child(|| {
+        sender = None;
+        // The parent of a job that release 0.3.0 has started finds the ranks only below a process of the launcher's name.
+        let named = if Ledger::of_own_job().is_some() { set_name(STEP_SUPERVISOR_NAME) } else { Ok(()) };
+        let status =
+            named.and_then(|()| supervise::run(step, &mut entry, &receiver)).unwrap_or_else(|failure| {
+                report("srun", &failure);
+                1
+            });
+        if (entry.record.code, entry.record.signal) == (0, 0) {
+            entry.record.code = status.into();
+        }
+        entry.finish();
+        status.into()
+    });
+    let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_CLOEXEC).or_fail("cannot receive signals")?;
+    wait_for(supervisor.or_fail(cannot_start)?, &signals, sender).or_fail("cannot wait for the step")
+}
+
+/// Passes signals on until the supervisor has exited.
+fn wait_for(supervisor: LocalPid, signals: &SignalFd, mut sender: Option<PipeWriter>) -> io::Result<u8> {
+    loop {
+        let mut end = None;
+        let has_children = tree::reap(|child| end = end.or((child.pid == supervisor).then_some(child.event)));
+        match end {
+            Some(Event::Exited(code)) => return Ok(u8::try_from(code).unwrap_or(u8::MAX)),
+            None if has_children => {}
+            _ => {
+                print_message("srun", "error: the step's supervisor was killed");
+                tree::kill_all(drop);
+                return Ok(KILLED_STATUS);
+            }
+        }
+        if let Some(received) = signals.read_signal()?
+            && received.ssi_signo.cast_signed() != libc::SIGCHLD
+            && !is_for_whole_job(received.ssi_pid)
+        {
+            // The supervisor may have just exited.
+            sender.take_if(|sender| sender.write_all(&received.ssi_signo.to_le_bytes()[..1]).is_err());
+        }
+    }
+}
+
+/// Returns whether the sender is a terminal or homing itself, which signal the ranks too.
+fn is_for_whole_job(sender: u32) -> bool {
+    let own_group = getpgrp().as_raw().cast_unsigned();
+    sender == 0
+        || procfs::process(sender).is_some_and(|process| process.uids[0] == 0 && process.pgid != own_group)
+}
+
+fn set_name(name: &str) -> Result<(), Failure> {
+    let what = "cannot name this process";
+    rustix::thread::set_name(&CString::new(name).or_fail(what)?).or_fail(what)
 }
 
 /// Requests the variables that describe the job of this process, if it has one. Snakemake removes them.
 async fn variables_of_own_job(socket: &Path) -> Result<Option<Vec<(&'static str, String)>>, Failure> {
     let Some(job) = number("HOMING_JOB") else { return Ok(None) };
     let query = DetailsQuery { jobs: vec![(job, number("HOMING_TASK"))], ..DetailsQuery::default() };
-    let tasks = DetailsPages::new(query).fetch(&mut JobClient::connect(socket).await?).await?;
+    let tasks = DetailsPages::new(query).fetch(&mut crate::connect(socket).await?).await?;
     let task = tasks.and_then(|mut tasks| tasks.pop());
     Ok(task.map(|task| {
         vec![
@@ -91,109 +169,6 @@ async fn variables_of_own_job(socket: &Path) -> Result<Option<Vec<(&'static str,
     }))
 }
 
-/// Prepares one copy. `opened` has the output files that earlier copies have truncated.
-fn command_for(
-    step: &Step,
-    rank: u32,
-    workdir: Option<&PathFd>,
-    output: &SharedOutput,
-    opened: &mut HashSet<PathBuf>,
-) -> Result<Command, Failure> {
-    let mut command = Command::new("/proc/self/exe");
-    command.arg0("srun").arg(COPY_ARGUMENT).arg(&step.program).args(&step.arguments);
-    if !step.job.inherits_all {
-        let is_of_job = |name: &OsString| {
-            ["SLURM", "HOMING_", "CUDA_", "ROCR_", "HIP_"]
-                .iter()
-                .any(|start| name.to_string_lossy().starts_with(start))
-        };
-        let of_job = std::env::vars_os().filter(|(name, _)| is_of_job(name));
-        command.env_clear().envs(variables::inherited(false, false)).envs(of_job);
-    }
-    command.envs(step.job.defined_variables()?).envs(step_variables(step, rank));
-    if let Some(dir) = workdir {
-        command.current_dir(dir.proc_fd_path());
-    }
-    let files = &step.job.spec.setting;
-    let path = |pattern: &OsBytes| step.job.workdir().join(expand(pattern, rank));
-    if let Some(path) = files.stdin.as_ref().map(path) {
-        command.stdin(open_input(&path, OFlags::RDONLY).or_fail(format!("cannot read {}", path.display()))?);
-    } else if step.copies_input {
-        command.stdin(Stdio::piped());
-    } else if step.has_terminal && rank > 0 {
-        command.stdin(Stdio::null());
-    }
-    let mut open = |path: PathBuf| {
-        let what = format!("cannot write {}", path.display());
-        let file =
-            open_output(&path, OFlags::WRONLY | OFlags::APPEND, Mode::from_raw_mode(0o666)).or_fail(&what)?;
-        if !step.job.spec.options.appends_output
-            && file.metadata().or_fail(&what)?.is_file()
-            && opened.insert(path)
-        {
-            file.set_len(0).or_fail(what)?;
-        }
-        Ok::<_, Failure>(Stdio::from(file))
-    };
-    let [stdout, stderr] = [files.stdout.as_ref(), files.stderr.as_ref().or(files.stdout.as_ref())]
-        .map(|pattern| pattern.map(path).map(&mut open).transpose());
-    let [unnamed_stdout, unnamed_stderr] = output.streams().or_fail("cannot duplicate a pipe")?;
-    command.stdout(stdout?.unwrap_or(unnamed_stdout)).stderr(stderr?.unwrap_or(unnamed_stderr));
-    Ok(command)
-}
-
-fn expand(pattern: &[u8], rank: u32) -> OsString {
-    if pattern == b"none" {
-        return "/dev/null".into();
-    }
-    let [name, user, node] = ["SLURM_JOB_NAME", "SLURM_JOB_USER", "SLURMD_NODENAME"].map(variable);
-    let number = number("SLURM_JOB_ID").unwrap_or(0);
-    let values = PatternValues {
-        job: self::number("SLURM_ARRAY_JOB_ID").unwrap_or(number),
-        index: self::number("SLURM_ARRAY_TASK_ID"),
-        number,
-        name: &name,
-        user: &user,
-        node: &node,
-        step: Some(step_number()),
-        rank,
-    };
-    OsString::from_vec(values.expand(pattern))
-}
-
-fn step_variables(step: &Step, rank: u32) -> Vec<(&'static str, String)> {
-    let counts = [
-        "SLURM_NTASKS",
-        "SLURM_NPROCS",
-        "SLURM_TASKS_PER_NODE",
-        "SLURM_STEP_NUM_TASKS",
-        "SLURM_STEP_TASKS_PER_NODE",
-    ];
-    let mut numbers = counts.map(|name| (name, step.ranks)).to_vec();
-    numbers.extend([("SLURM_PROCID", rank), ("SLURM_LOCALID", rank), ("SLURM_STEP_NUM_NODES", 1)]);
-    numbers.extend([("SLURM_STEP_ID", step_number()), ("SLURM_STEPID", step_number())]);
-    numbers.extend(step.job.slurm.cpus_per_task.map(|cpus| ("SLURM_CPUS_PER_TASK", cpus)));
-    let mut variables: Vec<_> =
-        numbers.into_iter().map(|(name, number)| (name, number.to_string())).collect();
-    variables.push(("SLURM_GTIDS", (0..step.ranks).join(",")));
-    variables.push(("SLURM_STEP_NODELIST", variable("SLURM_JOB_NODELIST")));
-    if let Some(count) = step.gpus_per_rank.map(|count| count as usize) {
-        // HIP numbers the devices that ROCr has left.
-        for (name, skipped) in
-            [("CUDA_VISIBLE_DEVICES", rank), ("ROCR_VISIBLE_DEVICES", rank), ("HIP_VISIBLE_DEVICES", 0)]
-        {
-            let own = |list: String| list.split(',').skip(skipped as usize * count).take(count).join(",");
-            variables.extend(std::env::var(name).ok().map(|list| (name, own(list))));
-        }
-    }
-    variables
-}
-
-/// Returns a number that no other running step of the job has. Nothing counts a job's steps.
-fn step_number() -> u32 {
-    std::process::id()
-}
-
 fn variable(name: &str) -> String {
     std::env::var(name).unwrap_or_default()
 }
@@ -202,5 +177,6 @@ fn number<T: std::str::FromStr>(name: &str) -> Option<T> {
     variable(name).parse().ok()
 }
 
-/// The first argument with which `srun` starts itself as a copy.
-const COPY_ARGUMENT: &str = "--become-copy";
+const NO_PMIX: &str = "the program uses Open MPI, which needs PMIx, and srun has none; start it with mpirun";
+
+const KILLED_STATUS: u8 = 137;

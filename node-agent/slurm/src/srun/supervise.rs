@@ -1,171 +1,279 @@
-//! Starts the copies of a step, passes signals on to them, and waits for all.
+//! The supervisor of a step: a child of `srun` that is the parent of the ranks and the subreaper of all their processes.
+//!
+//! It kills what is left when the ranks have exited, and everything when `srun` has died. `srun` only passes signals on, so
+//! that it can be killed in any way.
 
-use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
-use std::os::unix::process::ExitStatusExt;
-use std::process::{Child, ChildStdin, Command, ExitStatus};
-use std::thread;
-use std::time::Instant;
+use std::io::{self, PipeReader, PipeWriter, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::time::{Duration, Instant};
 
 use jobs::tree::SIGTERM_GRACE_PERIOD;
 use machine::exit::{Failure, OrFail};
-use machine::procfs;
+use machine::sys::wait::{Event, ReapedChild};
 use nix::sys::signal::{SigSet, Signal, kill};
-use nix::sys::signalfd::SignalFd;
-use nix::unistd::{Pid, getpgrp};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::unistd::Pid;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
 
+use super::ledger::Entry;
 use super::options::Step;
-use super::shared_output::Copier;
-use super::variable;
-use crate::print_message;
+use super::ranks::Ranks;
+use super::{KILLED_STATUS, pmi, tree, variable};
+use crate::{clock, print_message};
 
-/// Runs the commands, and returns the highest exit status.
-pub(super) fn run(commands: Vec<Command>, copiers: Vec<Copier>, step: &Step) -> Result<u8, Failure> {
-    let (step_end, step_runs) = std::io::pipe().or_fail("cannot create a pipe")?;
-    let mut running = Vec::new();
-    for (rank, mut command) in (0..).zip(commands) {
-        match command.spawn() {
-            Ok(child) => running.push((rank, child)),
-            Err(error) => {
-                signal_all(&running, Signal::SIGKILL);
-                return Err(error).or_fail(format!("cannot start {}", step.program.display()));
-            }
-        }
-    }
-    // The children must not inherit this mask, and the threads must.
-    let mask: SigSet = FORWARDED.into_iter().chain([Signal::SIGCHLD]).collect();
-    let signals =
-        mask.thread_block().and_then(|()| SignalFd::new(&mask)).or_fail("cannot receive signals")?;
-    let inputs: Vec<ChildStdin> = running.iter_mut().filter_map(|(_, child)| child.stdin.take()).collect();
-    if !inputs.is_empty() {
-        thread::spawn(move || copy_input(inputs));
-    }
-    thread::scope(|scope| {
-        let width = (step.ranks - 1).to_string().len();
-        let mut copies: Vec<_> =
-            copiers.into_iter().map(|copier| scope.spawn(|| copier.run(&step_end))).collect();
-        for (rank, child) in &mut running {
-            let label = format!("{rank:width$}: ");
-            if let Some((stdout, stderr)) = child.stdout.take().zip(child.stderr.take()) {
-                let same_label = label.clone();
-                copies.push(scope.spawn(move || copy_lines(stdout, std::io::stdout(), &label)));
-                copies.push(scope.spawn(move || copy_lines(stderr, std::io::stderr(), &same_label)));
-            }
-        }
-        let status = wait_for_all(running, &signals, step.kills_on_failure)?;
-        drop(step_runs);
-        let failure = copies.into_iter().find_map(|copy| copy.join().ok()?.err());
-        // After a closed pipe, a rank that has more to write reports that itself.
-        failure
-            .filter(|error| error.kind() != ErrorKind::BrokenPipe)
-            .map_or(Ok(status), Err)
-            .or_fail("cannot write the output")
-    })
+/// A step whose ranks have started.
+struct Supervisor<'a> {
+    step: &'a Step,
+    entry: &'a mut Entry,
+    /// The PID of each rank that has not exited.
+    running: Vec<Option<u32>>,
+    connections: Vec<Option<UnixStream>>,
+    pmi: pmi::Server,
+    status: u8,
+    /// The time for which the step has run, without suspensions.
+    run_time: Duration,
+    /// When the first rank has exited, on that clock.
+    first_exit: Option<Duration>,
+    /// When the processes are killed, once they have been asked to terminate.
+    kill_at: Option<Duration>,
+    /// Whether the whole job has got SIGTERM, so that a wrapper's child may be saving its work.
+    is_job_terminated: bool,
+    /// When the unfinished lines are written, because the whole job is about to be killed.
+    flush_at: Option<Duration>,
+    /// Whether `srun` has been told to end, or has died.
+    is_aborted: bool,
 }
 
-fn wait_for_all(
-    mut running: Vec<(u32, Child)>,
-    signals: &SignalFd,
-    kills_on_failure: bool,
-) -> Result<u8, Failure> {
-    let (mut highest, mut kill_at) = (0, None);
-    loop {
-        running.retain_mut(|(rank, child)| {
-            let code = match child.try_wait() {
-                Ok(None) => return true,
-                Ok(Some(status)) => report_end(*rank, status),
-                Err(_) => 1,
-            };
-            highest = highest.max(code);
-            false
-        });
-        if running.is_empty() {
-            return Ok(highest);
-        }
-        if kills_on_failure && highest > 0 && kill_at.is_none() {
-            signal_all(&running, Signal::SIGTERM);
-            kill_at = Some(Instant::now() + SIGTERM_GRACE_PERIOD);
-        }
-        if kill_at.is_some_and(|deadline| !has_signal_before(signals, deadline)) {
-            signal_all(&running, Signal::SIGKILL);
-        }
-        let Ok(Some(received)) = signals.read_signal() else { continue };
-        let signal = Signal::try_from(received.ssi_signo.cast_signed()).or_fail("cannot receive signals")?;
-        if signal != Signal::SIGCHLD && !is_for_whole_job(received.ssi_pid) {
-            signal_all(&running, signal);
-        }
-    }
-}
-
-fn has_signal_before(signals: &SignalFd, deadline: Instant) -> bool {
-    let timeout = deadline.saturating_duration_since(Instant::now()).try_into().unwrap_or_default();
-    retry_on_intr(|| poll(&mut [PollFd::new(signals, PollFlags::IN)], Some(&timeout)))
-        .is_ok_and(|ready| ready > 0)
-}
-
-/// Returns whether the sender is a terminal or homing itself, which signal the copies too.
-fn is_for_whole_job(sender: u32) -> bool {
-    let own_group = getpgrp().as_raw().cast_unsigned();
-    sender == 0
-        || procfs::process(sender).is_some_and(|process| process.uids[0] == 0 && process.pgid != own_group)
-}
-
-fn signal_all(running: &[(u32, Child)], signal: Signal) {
-    for (_, child) in running {
-        // The child may have become another user.
-        let _ = kill(Pid::from_raw(child.id().cast_signed()), signal);
-    }
-}
-
-/// Reports a copy that has failed, and returns its status as a shell would.
-fn report_end(rank: u32, status: ExitStatus) -> u8 {
-    let (code, how) = match (status.code(), status.signal().unwrap_or(0)) {
-        (Some(0), _) => return 0,
-        (Some(code), _) => (code, format!("Exited with exit code {code}")),
-        (None, signal) => (128 + signal, format!("Ended by signal {signal}")),
+/// Runs a step, and returns its status. Each byte from `launcher` is a signal for the ranks. The caller has blocked the
+/// [handled signals](handled_signals).
+pub(super) fn run(step: &Step, entry: &mut Entry, launcher: &PipeReader) -> Result<u8, Failure> {
+    rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
+        .or_fail("cannot supervise the step")?;
+    let flags = SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK;
+    let signals = SignalFd::with_flags(&handled_signals(), flags).or_fail("cannot receive signals")?;
+    let (step_end, step_runs) = io::pipe().or_fail("cannot create a pipe")?;
+    let (relay_end, relay_runs) = io::pipe().or_fail("cannot create a pipe")?;
+    let Ranks { pids, connections, relay, .. } =
+        Ranks::start(step, entry.number).inspect_err(|_| tree::kill_all(drop))?;
+    let relay = std::thread::spawn(move || {
+        let _closed_at_the_end = relay_runs;
+        relay.run(&step_end)
+    });
+    let mut supervisor = Supervisor {
+        step,
+        pmi: pmi::Server::new(pids.len(), format!("{}.{}", variable("SLURM_JOB_ID"), entry.number)),
+        entry,
+        running: pids.into_iter().map(Some).collect(),
+        connections: connections.into_iter().map(Some).collect(),
+        status: 0,
+        run_time: Duration::ZERO,
+        first_exit: None,
+        kill_at: None,
+        is_job_terminated: false,
+        flush_at: None,
+        is_aborted: false,
     };
-    print_message("srun", &format!("error: {}: task {rank}: {how}", variable("SLURMD_NODENAME")));
-    u8::try_from(code).unwrap_or(u8::MAX)
+    let waited = supervisor.wait(&signals, launcher, &step_runs);
+    tree::kill_all(|child| supervisor.on_exit(&child));
+    drop(step_runs);
+    waited.or_fail("cannot supervise the step")?;
+    if !supervisor.wait_for_output(&relay_end, launcher).or_fail("cannot supervise the step")? {
+        return Ok(KILLED_STATUS);
+    }
+    relay.join().unwrap_or(Ok(())).or_fail("cannot write the output")?;
+    Ok(supervisor.status)
 }
 
-/// Copies standard input to each rank that still reads it.
-fn copy_input(mut inputs: Vec<ChildStdin>) {
-    let mut buffer = vec![0; INPUT_CHUNK_BYTES];
-    while !inputs.is_empty()
-        && let Ok(length @ 1..) = std::io::stdin().read(&mut buffer)
-    {
-        inputs.retain_mut(|input| input.write_all(&buffer[..length]).is_ok());
+impl Supervisor<'_> {
+    /// Returns when the remaining processes are to be killed.
+    fn wait(
+        &mut self,
+        signals: &SignalFd,
+        mut launcher: &PipeReader,
+        mut relay: &PipeWriter,
+    ) -> io::Result<()> {
+        loop {
+            // This comes first, so that a child which exits after the reaping leaves a signal.
+            while let Some(received) = signals.read_signal()? {
+                if received.ssi_signo.cast_signed() == libc::SIGTERM {
+                    self.is_job_terminated = true;
+                    self.flush_at
+                        .get_or_insert(self.run_time + SIGTERM_GRACE_PERIOD.saturating_sub(FLUSH_TIME));
+                }
+            }
+            if self.flush_at.take_if(|at| *at <= self.run_time).is_some() {
+                // The relay may have finished.
+                let _ = relay.write_all(&[0]);
+            }
+            let has_children = tree::reap(|child| self.on_exit(&child));
+            let has_ranks = self.running.iter().any(Option::is_some);
+            // A signal for the whole job can reach a rank before this process.
+            if !has_ranks && (self.is_job_terminated || self.status == TERMINATED_STATUS) {
+                self.kill_at.get_or_insert(self.run_time + SIGTERM_GRACE_PERIOD);
+            }
+            if !has_children || self.kill_at.map_or(!has_ranks, |at| at <= self.run_time) {
+                return Ok(());
+            }
+            self.check_limits();
+            if self.poll(signals, launcher)? {
+                let mut number = [0];
+                if launcher.read(&mut number)? == 0 {
+                    self.is_aborted = true;
+                    return Ok(());
+                }
+                self.pass_on(Signal::try_from(i32::from(number[0]))?);
+            }
+        }
+    }
+
+    /// Returns whether the relay has finished. A reader that has stalled does not keep an aborted step.
+    fn wait_for_output(&mut self, relay_end: &PipeReader, mut launcher: &PipeReader) -> io::Result<bool> {
+        while !self.is_aborted {
+            let mut fds = [relay_end, launcher].map(|pipe| PollFd::new(pipe, PollFlags::IN));
+            retry_on_intr(|| poll(&mut fds, None))?;
+            if !fds[0].revents().is_empty() {
+                return Ok(true);
+            }
+            let mut number = [0];
+            self.is_aborted = launcher.read(&mut number)? == 0
+                || Signal::try_from(i32::from(number[0]))
+                    .is_ok_and(|signal| signal == Signal::SIGINT || ABORTING.contains(&signal));
+        }
+        let timeout = FLUSH_TIME.try_into().unwrap_or_default();
+        Ok(retry_on_intr(|| poll(&mut [PollFd::new(relay_end, PollFlags::IN)], Some(&timeout)))? > 0)
+    }
+
+    /// Waits for any event, and serves PMI. Returns whether the launcher has something to read.
+    fn poll(&mut self, signals: &SignalFd, launcher: &PipeReader) -> io::Result<bool> {
+        let has_limit = self.step.job.spec.time_limit_ms.is_some()
+            || self.kill_at.or(self.flush_at).is_some()
+            || self.step.wait_limit.and(self.first_exit).is_some();
+        let mut fds = vec![PollFd::new(launcher, PollFlags::IN), PollFd::new(signals, PollFlags::IN)];
+        fds.extend(
+            self.connections.iter().flatten().map(|connection| PollFd::new(connection, PollFlags::IN)),
+        );
+        let (began, timeout) = (Instant::now(), has_limit.then(|| TICK.try_into().unwrap_or_default()));
+        retry_on_intr(|| poll(&mut fds, timeout.as_ref()))?;
+        // A wait that takes much longer than its timeout has met a suspension.
+        self.run_time += began.elapsed().min(2 * TICK);
+        let ready: Vec<bool> = fds.iter().map(|fd| !fd.revents().is_empty()).collect();
+        let open = self
+            .connections
+            .iter()
+            .enumerate()
+            .filter(|(_, connection)| connection.is_some())
+            .map(|(rank, _)| rank);
+        let readable: Vec<usize> =
+            open.zip(&ready[2..]).filter(|(_, is_ready)| **is_ready).map(|(rank, _)| rank).collect();
+        readable.into_iter().for_each(|rank| self.serve(rank));
+        Ok(ready[0])
+    }
+
+    fn serve(&mut self, rank: usize) {
+        let Some(Some(connection)) = self.connections.get_mut(rank) else { return };
+        let mut buffer = [0; 4096];
+        match connection.read(&mut buffer) {
+            Ok(count @ 1..) => self.pmi.on_input(rank, &buffer[..count]),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            _ => self.connections[rank] = None,
+        }
+        for (rank, reply) in std::mem::take(&mut self.pmi.replies) {
+            // A rank reads each reply before its next request, so there is room unless it has gone.
+            self.connections[rank].take_if(|connection| connection.write_all(&reply).is_err());
+        }
+    }
+
+    fn on_exit(&mut self, child: &ReapedChild) {
+        let record = &mut self.entry.record;
+        record.cpu_ms += child.cpu_us / 1000;
+        record.peak_kib = record.peak_kib.max(child.peak_rss_kib);
+        let Some(rank) = self.running.iter().position(|pid| *pid == Some(child.pid.get())) else { return };
+        let (status, how) = match child.event {
+            Event::Exited(code) => {
+                record.code = record.code.max(code.unsigned_abs().into());
+                (code, format!("Exited with exit code {code}"))
+            }
+            Event::Killed(signal) => {
+                record.signal = record.signal.max(signal.unsigned_abs().into());
+                (128 + signal, format!("Ended by signal {signal}"))
+            }
+            _ => return,
+        };
+        if status != 0 {
+            report(&format!("{}: task {rank}: {how}", variable("SLURMD_NODENAME")));
+        }
+        self.status = self.status.max(u8::try_from(status).unwrap_or(u8::MAX));
+        self.running[rank] = None;
+        self.first_exit.get_or_insert(self.run_time);
+        // It may have sent a last request.
+        self.serve(rank);
+        self.pmi.on_exit(rank);
+    }
+
+    /// Terminates the step if it must end before its ranks have.
+    fn check_limits(&mut self) {
+        let Supervisor { step, run_time, .. } = *self;
+        let is_over_time =
+            step.job.spec.time_limit_ms.is_some_and(|limit| run_time >= Duration::from_millis(limit));
+        let has_waited =
+            self.first_exit.zip(step.wait_limit).is_some_and(|(first, limit)| run_time >= first + limit);
+        let (why, status) = match (self.pmi.abort_code, self.pmi.missing_rank()) {
+            _ if self.kill_at.is_some()
+                || self.is_job_terminated
+                || self.running.iter().all(Option::is_none) =>
+            {
+                return;
+            }
+            _ if is_over_time => (" DUE TO TIME LIMIT".to_owned(), TERMINATED_STATUS),
+            _ if has_waited => (" BECAUSE OF --wait".to_owned(), KILLED_STATUS),
+            _ if step.kills_on_failure && self.status > 0 => (String::new(), 0),
+            (Some(code), _) => (" BECAUSE A TASK HAS ABORTED IT".to_owned(), code),
+            (None, Some(rank)) => (format!(" BECAUSE TASK {rank} HAS LEFT THE MPI PROGRAM"), 1),
+            (None, None) => return,
+        };
+        let [job, node] = ["SLURM_JOB_ID", "SLURMD_NODENAME"].map(variable);
+        let now = clock::format(machine::clock::unix_ms());
+        report(&format!("*** STEP {job}.{} ON {node} CANCELLED AT {now}{why} ***", self.entry.number));
+        self.status = self.status.max(status);
+        self.terminate(if status == KILLED_STATUS { Signal::SIGKILL } else { Signal::SIGTERM });
+    }
+
+    fn pass_on(&mut self, signal: Signal) {
+        if ABORTING.contains(&signal) {
+            self.is_aborted = true;
+            return self.terminate(Signal::SIGKILL);
+        }
+        for pid in self.running.iter().flatten() {
+            // The rank may have become another user.
+            let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
+        }
+    }
+
+    fn terminate(&mut self, signal: Signal) {
+        tree::signal_all(signal);
+        tree::signal_all(Signal::SIGCONT);
+        self.kill_at.get_or_insert(self.run_time + SIGTERM_GRACE_PERIOD);
     }
 }
 
-/// Copies a stream with a label before each line, until either end is closed.
-fn copy_lines(pipe: impl Read, mut output: impl Write, label: &str) -> std::io::Result<()> {
-    let mut pipe = BufReader::new(pipe);
-    loop {
-        let mut line = label.as_bytes().to_vec();
-        let is_read =
-            pipe.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).is_ok_and(|bytes| bytes > 0);
-        if !line.ends_with(b"\n") {
-            line.push(b'\n');
-        }
-        if !is_read {
-            return output.flush();
-        }
-        output.write_all(&line)?;
-    }
+fn report(error: &str) {
+    print_message("srun", &format!("error: {error}"));
 }
 
-const FORWARDED: [Signal; 8] = [
-    Signal::SIGHUP,
-    Signal::SIGINT,
-    Signal::SIGQUIT,
-    Signal::SIGTERM,
-    Signal::SIGUSR1,
-    Signal::SIGUSR2,
-    Signal::SIGALRM,
-    Signal::SIGURG,
-];
+/// Returns the signals that `srun` passes on, and SIGCHLD.
+pub(super) fn handled_signals() -> SigSet {
+    use Signal::{SIGALRM, SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGURG, SIGUSR1, SIGUSR2};
+    [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGURG, SIGCHLD].into_iter().collect()
+}
 
-const INPUT_CHUNK_BYTES: usize = 4096;
-const LINE_BYTES_MAX: u64 = 1 << 20;
+/// The signals with which `srun` kills its step, as in Slurm.
+const ABORTING: [Signal; 3] = [Signal::SIGTERM, Signal::SIGHUP, Signal::SIGQUIT];
+
+/// How long the output of a step that is killed may take.
+const FLUSH_TIME: Duration = Duration::from_secs(2);
+
+const TERMINATED_STATUS: u8 = 143;
+
+/// How often a step with a limit looks at its clock.
+const TICK: Duration = Duration::from_millis(250);

@@ -1,8 +1,10 @@
 //! Keeps other programs from writing to an output between the last look at it and its truncation.
 
-use std::fs::File;
+use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use machine::file_system::FileSystem;
@@ -10,70 +12,105 @@ use machine::sys::lease;
 use machine::user_files::PathFd;
 use rustix::fs::{CWD, OFlags, RenameFlags, renameat_with};
 
-/// Lets `change` work on the file `found`, which must be as it was when it was found. Returns it, open for writing.
+use crate::ownership::is_own;
+
+/// Lets `change` work on the file `found` at `path`, which must be as it was when it was found. Returns it, open for writing.
 ///
-/// A write lease makes openers wait, but there is none for a file that has a reader, like `tail -f`. Such a file has the name
-/// `parked` instead of `path` meanwhile. Neither reaches the other clients of a file server, whose writes would be just as
-/// unsafe beside the program's own.
+/// A write lease makes openers wait, but there is none for a file that has a reader, like `tail -f`. Such a file is parked
+/// under another name meanwhile, and a file that is created in its place is renamed to `newcomer`. Neither reaches the other
+/// clients of a file server, whose writes would be just as unsafe beside the program's own.
 pub(super) fn change_alone(
     found: &PathFd,
-    (path, parked): (&Path, &Path),
+    (path, newcomer): (&Path, &Path),
     change: impl FnOnce(&File) -> io::Result<()>,
 ) -> io::Result<File> {
-    let open = |access| found.reopen(access | OFlags::NONBLOCK);
+    let open = || found.reopen(OFlags::WRONLY | OFlags::NONBLOCK);
     let change_if_same = |file: File| {
-        let version = |file: &std::fs::Metadata| (file.len(), file.modified().ok());
+        let version = |file: &fs::Metadata| (file.len(), file.modified().ok());
         if version(&file.metadata()?) != version(found.metadata()) {
             return Err(io::Error::other("another program is writing to it"));
         }
         change(&file).map(|()| file)
     };
-    let file = open(OFlags::WRONLY)?;
-    if FileSystem::of_file(found).is_network() {
+    let file = open()?;
+    if FileSystem::of_file(found).is_network() || !is_own(found.metadata()) {
         return change_if_same(file);
     }
     if lease::take_write_lease(file.as_fd()).is_ok() {
         return change_if_same(file).inspect(|file| lease::release(file.as_fd()));
     }
     drop(file);
-    let refuse_writers = || match lease::has_writers(open(OFlags::RDONLY)?.as_fd()) {
-        Ok(true) => Err(io::Error::other("another program has it open for writing")),
-        // Only a file's owner can find that out.
-        Ok(false) | Err(_) => Ok(()),
-    };
-    refuse_writers()?;
-    match rename_to_free_name(path, parked) {
+    refuse_writers(found)?;
+    // Another user of the directory must not be able to take the name first.
+    let parked = path.with_added_extension(format!("{PARKED}{:012x}", RandomState::new().hash_one(()) >> 16));
+    match rename_to_free_name(path, &parked) {
         // The file system cannot promise that the way back replaces nothing.
-        Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-            return change_if_same(open(OFlags::WRONLY)?);
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => return change_if_same(open()?),
+        renamed => renamed?,
+    }
+    let changed = refuse_writers(found).and_then(|()| change_if_same(open()?));
+    match rename_to_free_name(&parked, path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            renameat_with(CWD, &parked, CWD, path, RenameFlags::EXCHANGE)
+                .map_err(|_| name_is_taken(&parked))?;
+            // It can keep the parked name.
+            let _ = rename_to_free_name(&parked, newcomer);
         }
         renamed => renamed?,
     }
-    let changed = refuse_writers().and_then(|()| change_if_same(open(OFlags::WRONLY)?));
-    put_back(path, parked).and(changed)
+    changed
 }
 
-/// Gives a parked file its name again, if there is one.
-pub(super) fn put_back(path: &Path, parked: &Path) -> io::Result<()> {
-    if parked.symlink_metadata().is_err() {
+/// Fails if a program has the file open for writing. Only the owner of a local file can find that out.
+pub(super) fn refuse_writers(found: &PathFd) -> io::Result<()> {
+    let has_writers = |file: File| lease::has_writers(file.as_fd()) == Ok(true);
+    let is_local = found.metadata().is_file() && !FileSystem::of_file(found).is_network();
+    if is_local && found.reopen(OFlags::RDONLY | OFlags::NONBLOCK).is_ok_and(has_writers) {
+        return Err(io::Error::other("another program has it open for writing"));
+    }
+    Ok(())
+}
+
+/// Gives an output its name again, if a power cut has left it parked.
+pub(super) fn recover_parked(path: &Path, inode: Option<u64>) -> io::Result<()> {
+    let is_output = |found: fs::Metadata| is_own(&found) && inode.is_none_or(|inode| found.ino() == inode);
+    if path.symlink_metadata().is_ok_and(is_output) {
         return Ok(());
     }
-    rename_to_free_name(parked, path).map_err(|error| match error.kind() {
-        io::ErrorKind::AlreadyExists => io::Error::other(format!(
-            "another program has just created it again; move that file away, and {} takes its place",
-            parked.display()
-        )),
+    let is_parked = |other: &fs::DirEntry| {
+        let name = other.path();
+        name.file_stem() == path.file_name()
+            && name
+                .extension()
+                .is_some_and(|extension| extension.as_encoded_bytes().starts_with(PARKED.as_bytes()))
+            // An output that a restore has created again has another inode.
+            && other.metadata().is_ok_and(|found| is_own(&found) && !path.exists() || is_output(found))
+    };
+    let others = path.parent().into_iter().flat_map(fs::read_dir).flatten().flatten();
+    let parked = others.filter(is_parked).max_by_key(|other| other.metadata().is_ok_and(is_output));
+    let Some(parked) = parked.map(|other| other.path()) else { return Ok(()) };
+    rename_to_free_name(&parked, path).map_err(|error| match error.kind() {
+        io::ErrorKind::AlreadyExists => name_is_taken(&parked),
         _ => error,
     })
+}
+
+fn name_is_taken(parked: &Path) -> io::Error {
+    io::Error::other(format!(
+        "another program has created it again; move that file away, and {} takes its place",
+        parked.display()
+    ))
 }
 
 fn rename_to_free_name(from: &Path, to: &Path) -> io::Result<()> {
     Ok(renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE)?)
 }
 
+/// The start of a parked file's extension.
+const PARKED: &str = "held-";
+
 #[cfg(test)]
 mod tests {
-    use std::fs;
     use std::io::Write;
     use std::os::unix::fs::OpenOptionsExt;
 
@@ -82,24 +119,23 @@ mod tests {
     /// Truncates a file while a second program tries to append to it. Returns the error, and the content of both names.
     fn cut(other: impl FnOnce(&Path) -> Option<File>) -> (String, [String; 2]) {
         let dir = tempfile::tempdir().unwrap();
-        let (path, parked) = (dir.path().join("out"), dir.path().join("parked"));
+        let (path, newcomer) = (dir.path().join("out"), dir.path().join("new"));
         fs::write(&path, "kept later").unwrap();
         let (found, _other) = (PathFd::locate(&path).unwrap(), other(&path));
-        let changed = change_alone(&found, (&path, &parked), |file| {
+        let changed = change_alone(&found, (&path, &newcomer), |file| {
             let opened = File::options().create(true).append(true).custom_flags(libc::O_NONBLOCK).open(&path);
             opened.into_iter().try_for_each(|mut file| file.write_all(b"other"))?;
             file.set_len(4)
         });
         let error = changed.err().map(|error| error.to_string()).unwrap_or_default();
-        (error, [path, parked].map(|path| fs::read_to_string(path).unwrap_or_default()))
+        (error, [path, newcomer].map(|path| fs::read_to_string(path).unwrap_or_default()))
     }
 
     #[test]
     fn no_write_of_another_program_is_cut_off() {
         assert_eq!(cut(|_| None), (String::new(), ["kept".into(), String::new()]));
 
-        let (error, contents) = cut(|path| File::open(path).ok());
-        assert!(error.contains("created it again") && contents == ["other", "kept"], "{error}: {contents:?}");
+        assert_eq!(cut(|path| File::open(path).ok()), (String::new(), ["kept".into(), "other".into()]));
 
         let (error, contents) = cut(|path| File::options().append(true).open(path).ok());
         assert!(
@@ -109,5 +145,22 @@ mod tests {
 
         let (error, contents) = cut(|path| fs::write(path, "rewritten").err().and(None));
         assert!(error.contains("is writing") && contents == ["rewritten", ""], "{error}: {contents:?}");
+    }
+
+    #[test]
+    fn only_the_parked_output_gets_its_name_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let [path, parked, other] = ["out", "out.held-1", "out.held-2"].map(|name| dir.path().join(name));
+        [&path, &parked, &other].iter().for_each(|name| fs::write(name, "").unwrap());
+        let inode = parked.metadata().unwrap().ino();
+        assert!(
+            recover_parked(&path, Some(inode))
+                .unwrap_err()
+                .to_string()
+                .contains("out.held-1 takes its place")
+        );
+        fs::remove_file(&path).unwrap();
+        recover_parked(&path, Some(inode)).unwrap();
+        assert!(path.metadata().unwrap().ino() == inode && other.exists());
     }
 }

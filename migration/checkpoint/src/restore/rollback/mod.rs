@@ -4,6 +4,7 @@
 
 mod exclusion;
 
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata, Permissions};
@@ -14,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use itertools::Itertools;
-use machine::user_files;
+use machine::user_files::{self, PathFd};
 use rustix::fs::{Mode, OFlags};
 
 use super::files::{FileState, file_error};
@@ -32,6 +33,9 @@ pub struct Rollback<'a> {
     /// Returns whether other programs probably use an output too.
     #[debug(skip)]
     pub is_shared: &'a dyn Fn(&Path) -> bool,
+    /// Returns whether an output is in the tree's own directory, where the tree could mistake a kept file for its work.
+    #[debug(skip)]
+    pub is_private: &'a dyn Fn(&Path) -> bool,
     /// A time after which the tree has not written.
     pub ended_at: SystemTime,
     /// Whether the user has agreed to take back the outputs that may hold another program's work.
@@ -71,8 +75,7 @@ impl Rollback<'_> {
         for (index, SavedFile { path, .. }) in
             tree.files.iter().enumerate().filter(|(_, file)| file.is_output())
         {
-            // A power cut may have interrupted an earlier try.
-            exclusion::put_back(path.as_path(), &parked_path(tree, index))
+            exclusion::recover_parked(path.as_path(), tree.inodes.get(index).copied())
                 .map_err(file_error("take back", path.as_path()))?;
         }
         let changes = self.find_changes(tree);
@@ -82,7 +85,11 @@ impl Rollback<'_> {
         }
         locks::check_uncontested(tree)?;
         checkpoint.verify(|_| {})?;
-        let extension = changes.take_back(checkpoint)?;
+        for path in changes.outputs.iter().map(|output| output.saved.path.as_path()) {
+            let found = PathFd::locate(path).ok().filter(|_| !path.is_symlink());
+            found.iter().try_for_each(exclusion::refuse_writers).map_err(file_error("take back", path))?;
+        }
+        let extension = changes.take_back(checkpoint, self.is_private)?;
         // Such a file is opened whatever it has.
         changes
             .logs
@@ -155,7 +162,11 @@ impl Rollback<'_> {
 
 impl Changes<'_> {
     /// Returns the extension of the files that have what it has taken out, if any.
-    fn take_back(&self, checkpoint: &CheckpointFile) -> Result<Option<String>, RestoreError> {
+    fn take_back(
+        &self,
+        checkpoint: &CheckpointFile,
+        is_private: &dyn Fn(&Path) -> bool,
+    ) -> Result<Option<String>, RestoreError> {
         let (tree, mut stores, mut opened) = (&checkpoint.description, Stores::default(), Vec::new());
         let extension = format!("cut-{}", machine::clock::unix_ms());
         let outputs = self.outputs.iter().map(|output| output.saved.path.as_path());
@@ -164,7 +175,7 @@ impl Changes<'_> {
             changed.map(|path| (path, aside_path(path, &extension))).collect();
         // A journal is useless without its database.
         for database in asides.keys().filter_map(|path| locks::database_of(path)).unique() {
-            if !asides.contains_key(database) {
+            if !asides.contains_key(database) && !is_private(database) {
                 let aside = aside_path(database, &extension);
                 let copied = File::open(database).and_then(|file| copy_aside(file, &aside, PRIVATE_MODE));
                 copied.map_err(file_error("create", &aside))?;
@@ -174,13 +185,22 @@ impl Changes<'_> {
             fs::rename(journal, &asides[journal.as_path()]).map_err(file_error("rename", journal))?;
         }
         tree.areas.iter().for_each(|area| stores.insert(area.owner, Store::Ignored));
-        for output in &self.outputs {
+        let cut = self.outputs.iter().try_for_each(|output| {
             let path = output.saved.path.as_path();
-            let file = output.cut(tree, &asides[path]).map_err(file_error("take back", path))?;
+            let file =
+                output.cut(tree, &asides[path], !is_private(path)).map_err(file_error("take back", path))?;
             if !output.has_grown {
                 stores.insert(AreaOwner::File(output.index), Store::File(file.try_clone()?));
             }
             opened.push((file, output.fingerprint));
+            Ok::<_, RestoreError>(())
+        });
+        // A failure must not leave an unchanged database without its journal, or the earlier outputs empty.
+        for journal in self.journals.iter().filter(|_| cut.is_err()) {
+            if locks::database_of(journal).is_some_and(|database| !aside_path(database, &extension).exists())
+            {
+                fs::rename(&asides[journal.as_path()], journal).map_err(file_error("rename", journal))?;
+            }
         }
         fill(checkpoint, &stores, &mut |_| {})?;
         for (file, Fingerprint { modified: (seconds, nanoseconds), .. }) in opened {
@@ -190,19 +210,25 @@ impl Changes<'_> {
             let _ = file.set_modified(UNIX_EPOCH + since_epoch);
             file.sync_all()?;
         }
-        Ok(asides.values().any(|aside| aside.symlink_metadata().is_ok()).then_some(extension))
+        asides
+            .iter()
+            .filter(|(path, _)| is_private(path))
+            .for_each(|(_, aside)| drop(fs::remove_file(aside)));
+        cut.map(|()| asides.values().any(|aside| aside.symlink_metadata().is_ok()).then_some(extension))
     }
 }
 
 impl Output<'_> {
-    /// Opens or creates the output with its saved size, once the file `aside` has what that removes.
-    fn cut(&self, tree: &Description, aside: &Path) -> io::Result<File> {
+    /// Opens or creates the output with its saved size, once the file `aside` has what that removes, if it `keeps_rest`.
+    fn cut(&self, tree: &Description, aside: &Path, keeps_rest: bool) -> io::Result<File> {
         let (path, size) = (self.saved.path.as_path(), self.fingerprint.size);
         let mode = tree.owners.get(&self.saved.path).map_or(PRIVATE_MODE, |owner| owner.mode & 0o777);
         let is_only_output = |found: &Metadata| {
             found.is_file() && (found.nlink() == 1 || tree.inodes.get(self.index) == Some(&found.ino()))
         };
+        let is_changed = Cell::new(false);
         let resize = |file: &File| {
+            is_changed.set(true);
             if !self.has_grown {
                 // The copy omits the file's holes.
                 file.set_len(0)?;
@@ -213,24 +239,28 @@ impl Output<'_> {
         match path.symlink_metadata() {
             Ok(found) if self.has_grown || is_only_output(&found) => {
                 let found = tree.pin(path, true).map_err(|state| io::Error::other(state.describe(path)))?;
-                let mut rest = found.reopen(OFlags::RDONLY | OFlags::NONBLOCK)?;
-                rest.seek(SeekFrom::Start(if self.has_grown { size } else { 0 }))?;
-                copy_aside(rest, aside, mode).map_err(|error| {
-                    io::Error::other(format!("cannot keep its later content in {}: {error}", aside.display()))
-                })?;
-                exclusion::change_alone(&found, (path, &parked_path(tree, self.index)), resize)
+                if keeps_rest {
+                    let mut rest = found.reopen(OFlags::RDONLY | OFlags::NONBLOCK)?;
+                    rest.seek(SeekFrom::Start(if self.has_grown { size } else { 0 }))?;
+                    copy_aside(rest, aside, mode).map_err(|error| {
+                        io::Error::other(format!(
+                            "cannot keep its later content in {}: {error}",
+                            aside.display()
+                        ))
+                    })?;
+                }
+                let newcomer = aside.with_added_extension("new");
+                exclusion::change_alone(&found, (path, &newcomer), resize).inspect_err(|_| {
+                    if !is_changed.get() {
+                        let _ = fs::remove_file(aside);
+                    }
+                })
             }
             // A link leads to a file that must keep its content.
             Ok(_) => fs::rename(path, aside).and_then(|()| create_sized()),
             Err(_) => create_sized(),
         }
     }
-}
-
-/// Returns the name that an output can have for a moment. It is the same in each try.
-fn parked_path(tree: &Description, index: usize) -> PathBuf {
-    let name = format!(".homing-cut-{}-{}-{index}", tree.origin.unix_ms, tree.processes[0].pid());
-    tree.files[index].path.as_path().with_file_name(name)
 }
 
 fn is_open_to_others(file: &Metadata) -> bool {

@@ -65,10 +65,10 @@ impl AdmissionGate {
 
     /// Returns whether this node accepts incoming processes, and if not, why.
     pub(crate) fn admission(&self, jobs: &Jobs) -> AdmissionState {
-        self.admission_state(
-            jobs.cluster_state().drains.get(self.node).is_some(),
-            jobs.is_cluster_state_current(),
-        )
+        let is_draining = jobs.cluster_state().drains.get(self.node).is_some();
+        let admission = self.admission_state(is_draining, jobs.is_cluster_state_current());
+        // A task that has the node to itself sends the guests away like its owner.
+        AdmissionState { owner_active: admission.owner_active || jobs.has_exclusive_task(), ..admission }
     }
 
     /// Returns why this node accepts no guest processes, not even manually moved ones, if it is closed.

@@ -135,9 +135,14 @@ impl JobRowBuilder<'_> {
         if let Some(wait_ms) = job.spec.options.begin_unix_ms.and_then(|begin| begin.checked_sub(unix_ms())) {
             return Some(format!("may begin in {} s", wait_ms.div_ceil(1000)));
         }
-        if !job.waits_for.is_empty() {
+        let queue = &self.cluster_state.queue;
+        let awaited = queue.awaited_jobs(job).take(JOBS_PER_WAIT_NOTE_MAX).join(", ");
+        if !awaited.is_empty() {
+            return Some(format!("waits for job {awaited}"));
+        }
+        if job.has_conditions_by_task() && queue.released_tasks(job).next().is_none() {
             return Some(format!(
-                "waits for job {}",
+                "waits for the tasks of job {}",
                 job.waits_for.iter().take(JOBS_PER_WAIT_NOTE_MAX).join(", ")
             ));
         }

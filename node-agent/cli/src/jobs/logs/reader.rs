@@ -41,7 +41,7 @@ impl<'a> OutputReader<'a> {
     pub(super) fn new(row: &'a JobRow, stream: Stream, offset: u64) -> OutputReader<'a> {
         let is_terminal = match stream {
             Stream::Out => std::io::stdout().is_terminal(),
-            Stream::Err => std::io::stderr().is_terminal(),
+            Stream::Err | Stream::Steps => std::io::stderr().is_terminal(),
         };
         OutputReader {
             row,
@@ -134,7 +134,7 @@ impl<'a> OutputReader<'a> {
         let bytes = escaped.as_ref().map_or(bytes.as_slice(), String::as_bytes);
         let written = match self.stream {
             Stream::Out => std::io::stdout().write_all(bytes).and_then(|()| std::io::stdout().flush()),
-            Stream::Err => std::io::stderr().write_all(bytes),
+            Stream::Err | Stream::Steps => std::io::stderr().write_all(bytes),
         };
         check_written(written, "cannot write the output").map(|()| true)
     }

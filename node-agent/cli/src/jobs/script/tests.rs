@@ -56,7 +56,8 @@ fn an_invalid_line_is_named() {
         ("#SBATCH --time=soon", "--time"),
         ("#SBATCH -c 0", "above 0"),
         ("#SBATCH --output", "missing"),
-        ("#SBATCH -d afternotok:1", "afterok"),
+        ("#SBATCH -d after:1+5", "afterok"),
+        ("#SBATCH -c 1 \u{2014}mem=1G", "mem=1G"),
         ("#SBATCH --test-only", "not supported"),
     ] {
         let failure = submit("job.sh", &format!("#!/bin/sh\n{line}\n"), "--sbatch").unwrap_err();
@@ -100,7 +101,7 @@ fn sbatch_lines_have_the_refusals_of_sbatch() {
     for line in lines.into_iter().chain(["--mem=1G --mem-per-cpu=1G"]) {
         let text = format!("#SBATCH {line}\n");
         let failure = submit("job.sh", &text, "--sbatch").unwrap_err();
-        assert_eq!(failure.why, [Request::read(text.as_bytes()).unwrap_err().what]);
+        assert_eq!(failure.why, [Request::read(text.as_bytes(), &[]).unwrap_err().what]);
     }
 }
 
@@ -108,7 +109,7 @@ fn sbatch_lines_have_the_refusals_of_sbatch() {
 fn sbatch_lines_have_the_warnings_of_sbatch() {
     let text = "#SBATCH--hold --job=a --signal B:USR1@5 -G a:1 --nice\n  #SBATCH -c 2\n#sbatch -c 3\n:\n#SBATCH -c 4\n";
     let (NewJob { spec, .. }, warnings) = submit("job.sh", text, "--sbatch").unwrap();
-    let expected = Request::read(text.as_bytes()).unwrap().warnings();
+    let expected = Request::read(text.as_bytes(), &[]).unwrap().warnings();
     assert_eq!((expected.len(), warnings), (4, format!("job.sh: {}", expected.join("\njob.sh: "))));
     assert!(spec.options.starts_held && spec.options.early_signal.is_some());
     assert_eq!((spec.name.as_deref(), spec.cpus), (Some("a"), 1));

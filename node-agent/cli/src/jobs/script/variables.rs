@@ -85,6 +85,7 @@ impl NamedVariables {
         let given: BTreeSet<&[u8]> = spec.setting.env.iter().map(|(key, _)| key.as_slice()).collect();
         let is_given = |name: &str| given.contains(name.as_bytes());
         let (mut from_home, unset): (Vec<&str>, Vec<&str>) = (self.names.iter().map(String::as_str))
+            .filter(|name| *name != jobs::scratch::SLURM_VARIABLE || may_have_old_home)
             .filter(|name| !is_given(name) || may_have_old_home && *name == LEGACY_JOB_ID)
             .partition(|name| spec.setting.has_slurm_variables && is_set_at_home(name, spec.array.is_some()));
         from_home.retain(|name| may_have_old_home && !SET_BY_OLD_HOMES.contains(name));
