@@ -37,7 +37,7 @@ impl Default for ScratchSettings {
 }
 
 impl ScratchSettings {
-    /// Gives an attempt its variables. Values that name the directory of the task that has submitted it are removed.
+    /// Gives an attempt its variables. Values that name the directory of the task that has submitted it are replaced.
     pub(crate) fn assign(&self, launch: &mut Launch) -> io::Result<()> {
         let mut random = [0; 8];
         getrandom(&mut random, GetRandomFlags::empty())?;
@@ -46,12 +46,15 @@ impl ScratchSettings {
         let env = &mut launch.setting.env;
         let is_ours =
             |name: &OsBytes| [VARIABLE, SLURM_VARIABLE, TMPDIR].iter().any(|ours| name == ours.as_bytes());
+        let has_tmpdir = |env: &[(OsBytes, OsBytes)]| env.iter().any(|(name, _)| name == TMPDIR.as_bytes());
+        let had_tmpdir = has_tmpdir(env);
         env.retain(|(name, value)| {
             !is_ours(name) || !Path::new(OsStr::from_bytes(value)).ancestors().any(is_task_directory)
         });
         // A user's own value may name a directory whose files must stay.
         let has_own = env.iter().any(|(name, value)| name == SLURM_VARIABLE.as_bytes() && !value.is_empty());
-        let names = [Some(VARIABLE), (!has_own).then_some(SLURM_VARIABLE), self.is_tmpdir.then_some(TMPDIR)];
+        let is_tmpdir = self.is_tmpdir || had_tmpdir && !has_tmpdir(env);
+        let names = [Some(VARIABLE), (!has_own).then_some(SLURM_VARIABLE), is_tmpdir.then_some(TMPDIR)];
         env.extend(names.into_iter().flatten().map(|name| (name.into(), path.clone())));
         Ok(())
     }
