@@ -59,8 +59,8 @@ pub(crate) struct Call {
     pub is_past_deadline: bool,
     /// A ptrace stop has ended the call with a short count.
     pub is_cut_short: bool,
-    /// The thread was awake in this transfer when another one last stopped for a signal.
-    pub may_have_been_woken: bool,
+    /// The number of the thread's sleeps, if it was awake in this transfer when another one last stopped for a signal.
+    pub sleeps_at_signal: Option<u64>,
     /// Job control has stopped the thread in this call, which interrupts it natively too.
     pub was_job_stopped: bool,
     /// The call is an `mmap` with `MAP_SHARED`.
@@ -96,7 +96,7 @@ impl Call {
             deadline: None,
             is_past_deadline: false,
             is_cut_short: false,
-            may_have_been_woken: false,
+            sleeps_at_signal: None,
             was_job_stopped: false,
             creates_shared_mapping: false,
             mapped_part: None,

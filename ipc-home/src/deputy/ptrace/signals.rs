@@ -48,12 +48,13 @@ impl Shadow {
     }
 
     /// Notes whether the signal that another thread has taken can have ended this one's transfer.
-    fn on_signal_of_sibling(&mut self) {
+    fn on_signal_of_sibling(&mut self, pid: LocalPid) {
         let ShadowState::InCall(task, call) = &mut self.state else { return };
         let transfer =
             call.placed.as_ref().and_then(|placed| Transfer::of_call(call.nr.into(), &placed.args));
-        call.may_have_been_woken = transfer.is_some_and(|transfer| transfer.kind != TransferKind::Read)
-            && !procfs::is_asleep(task.tid());
+        let may_be_cut = transfer.is_some_and(|transfer| transfer.kind != TransferKind::Read);
+        let sleeps = may_be_cut.then(|| procfs::voluntary_switches(pid, task.tid())).flatten();
+        call.sleeps_at_signal = sleeps.filter(|_| !procfs::is_asleep(task.tid()));
     }
 
     /// Returns whether the thread has taken a signal whose stop has not been handled yet.
@@ -116,8 +117,14 @@ impl Thread {
         if may_be_short {
             let in_call = Registers { orig_rax: nr, ..registers };
             let mut siblings = cx.threads.of_process_mut(self.pid);
-            // A timeout, or a message with descriptors, ends a transfer early too.
-            if call.may_have_been_woken || siblings.any(|other| other.shadow.has_unreported_signal()) {
+            // A timeout, or a message with descriptors, ends a transfer early too. A thread that a signal has woken
+            // has not slept again, except in this stop.
+            let sleeps = call
+                .sleeps_at_signal
+                .and_then(|then| Some((then, procfs::voluntary_switches(self.pid, task.tid())?)));
+            if sleeps.is_some_and(|(then, now)| now <= then + 1)
+                || siblings.any(|other| other.shadow.has_unreported_signal())
+            {
                 call.record_deadline(self.pid);
                 call.is_cut_short |= call.deadline.is_none_or(|deadline| !deadline.left().is_zero())
                     && ShortCount::detect(self.pid, &in_call) == Some(ShortCount::Continue);
@@ -142,7 +149,7 @@ impl Thread {
         task: &Stopped,
         signal: i32,
     ) -> SignalDelivery {
-        cx.threads.of_process_mut(self.pid).for_each(|other| other.shadow.on_signal_of_sibling());
+        cx.threads.of_process_mut(self.pid).for_each(|other| other.shadow.on_signal_of_sibling(self.pid));
         let action = cx.processes.signal_action(self.pid, signal);
         // The trap after each call resets an ignored SIGTRAP to its default action, so emulate SIG_IGN here.
         if signal == libc::SIGTRAP && action.is_ignored() {
