@@ -36,7 +36,7 @@ pub(super) fn every_path_and_pid_has_a_case() {
     let cases = read_cases("verbs.txt");
     let tested = cases.iter().filter_map(|case| case.name.split(": ").next()).filter(|name| *name != "users");
     let listed: BTreeSet<String> =
-        tested.chain([IN_CHECKPOINTS, NOT_OPENED].concat()).map(str::to_owned).collect();
+        tested.chain([IN_CHECKPOINTS, NOT_OPENED, OPENED_AS_THE_OWNER].concat()).map(str::to_owned).collect();
     let unmatched: Vec<_> = found.symmetric_difference(&listed).collect();
     assert!(unmatched.is_empty(), "give a new argument a case, or list it in this file: {unmatched:?}");
 }
@@ -46,6 +46,9 @@ const IN_CHECKPOINTS: &[&str] = &["checkpoint --show", "checkpoint pid", "checkp
 
 /// Text that homing passes on.
 const NOT_OPENED: &[&str] = &["submit --env", "port serve command", "port call request", "port send message"];
+
+/// Paths that are opened only with the IDs of a job's owner.
+const OPENED_AS_THE_OWNER: &[&str] = &["agent --scratch-dir"];
 
 /// Hidden verbs whose arguments come from homing's own processes.
 const FROM_HOMING: &[&str] = &["warden", "checkpoint-helper", "job-parent", "job-console"];

@@ -60,7 +60,7 @@ fn an_array_uses_the_memory_of_all_nodes(backend: Backend) {
         wait_for_output(session, &format!("{job}_{index}"), &format!("task {index}\n{mib}\n0"))
     });
     // A program finds no trace of the gate.
-    let describe = "sh -c 'env | grep -v HOMING_JOB | sort; ls /proc/self/fd; grep -E \"^Sig(Blk|Ign)\" /proc/self/status; umask'";
+    let describe = "sh -c 'env | grep -v -e HOMING_JOB -e /homing-task- | sort; ls /proc/self/fd; grep -E \"^Sig(Blk|Ign)\" /proc/self/status; umask'";
     fill_node(session, "n1");
     let outputs = ["", "--mem 2G"].map(|flag| {
         let job = session.submit(&format!("{flag} -- {describe}"));

@@ -8,7 +8,7 @@ use crate::jobs::session::UserSession;
 
 /// A script that prints everything that a program inherits from its parent. It omits the soft limit on file locks,
 /// which homing uses to mark a run.
-const PRINT_INHERITED_STATE: &str = "id -u; id -g; id -G; pwd; umask; ulimit -a | grep -v ^locks; ulimit -Ha; env -u HOMING_JOB -u HOMING_CPUS -u HOMING_ATTEMPT -u _ -u OLDPWD -u PWD | sort; cat; grep -E '^(Cap|Sig[BIC]|NoNewPrivs|Seccomp:|Threads)' /proc/self/status; readlink /proc/self/exe; echo error >&2; exit 7";
+const PRINT_INHERITED_STATE: &str = "id -u; id -g; id -G; pwd; umask; ulimit -a | grep -v ^locks; ulimit -Ha; env -u HOMING_JOB -u HOMING_CPUS -u HOMING_ATTEMPT -u HOMING_SCRATCH -u SLURM_TMPDIR -u _ -u OLDPWD -u PWD | sort; cat; grep -E '^(Cap|Sig[BIC]|NoNewPrivs|Seccomp:|Threads)' /proc/self/status; readlink /proc/self/exe; echo error >&2; exit 7";
 
 pub(crate) fn a_job_runs_as_if_its_owner_had_started_it(backend: Backend) {
     let session = UserSession::new(backend, 1);

@@ -99,6 +99,7 @@ impl TaskDirectory {
             let disk = place.parent().and_then(|base| rustix::fs::statvfs(base).ok());
             disk.is_some_and(|disk| {
                 disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < FREE_BYTES_MIN
+                    || disk.f_files > 0 && disk.f_favail < FREE_INODES_MIN
             })
         };
         let mut first_error = None;
@@ -216,6 +217,7 @@ pub const DEFAULT_BASE: &str = "/var/tmp";
 const OTHER_BASES: [&str; 2] = ["/tmp", "/dev/shm"];
 
 const FREE_BYTES_MIN: u64 = 256 << 10;
+const FREE_INODES_MIN: u64 = 32;
 
 const NAME_PREFIX: &str = "homing-task-";
 const SCRATCH: &str = "tmp";

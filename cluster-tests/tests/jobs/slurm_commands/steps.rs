@@ -65,14 +65,17 @@ fn a_step_ends_in_odd_surroundings(shell: &Shell<'_>) {
     shell.write(
         "job",
         "#!/bin/bash -e\n(trap '' CHLD; exec srun true)\n\
-         srun sh -c 'head -c 100000 /dev/zero; echo; exec idle rank 1' > >(exec idle reader 1) &\n\
+         srun sh -c 'head -c 100000 /dev/zero; echo; exec idle rank 1' > >(exec idle reader 1) 2>&1 &\n\
          until [ -s rank.pid ]; do sleep 0.05; done; kill $!; wait $! || echo $?\n\
          TMPDIR=$SLURM_TMPDIR/work sbatch -Q -W -o inner --wrap 'test $TMPDIR = $SLURM_TMPDIR && echo own'",
     );
     shell.run("sbatch -W -o out -e err job");
     assert_eq!([shell.read("out"), shell.read("inner")], ["137\n", "own\n"]);
-    let id = shell.run("sbatch --parsable --wrap 'ulimit -n 64; srun -O -n 99 true; true'");
-    assert_eq!(shell.wait(&id), 1);
+    for limit in [13, 64] {
+        let id =
+            shell.run(&format!("sbatch --parsable --wrap 'ulimit -n {limit}; srun -O -n 99 true; true'"));
+        assert_eq!(shell.wait(&id), 1);
+    }
 }
 
 fn exclusive_jobs_have_a_node_each(shell: &Shell<'_>) {

@@ -119,7 +119,7 @@ impl Queue {
         let others = by_task.and_then(|id| self.job(*id)).zip(job.next_unstarted);
         let stored = others
             .into_iter()
-            .flat_map(|(other, first)| other.stored_tasks_from(first))
+            .flat_map(|(other, first)| other.stored_tasks_from(first).take(COUNTERPARTS_MAX))
             .map(|(index, _)| index);
         let paired = stored.filter(|index| job.has_task(*index) && job.stored_task(*index).is_none());
         let fresh = job.indices_to_start().take_while(move |_| by_task.is_none()).chain(paired);
@@ -167,6 +167,9 @@ impl Queue {
         }
     }
 }
+
+/// How far a task can overtake the first waiting one of its array. Each pass of the scheduler looks at that many.
+const COUNTERPARTS_MAX: usize = 256;
 
 #[cfg(test)]
 mod tests {

@@ -56,7 +56,7 @@ pub(crate) async fn run(args: Vec<OsString>, socket: &Path, ports_root: &Path) -
     if step.ranks > 1 && ranks::needs_pmix(&step) {
         return Err(lacks_pmix());
     }
-    let status = launch(&step, cpus)?;
+    let status = launch(&step, cpus).map_err(fail_job)?;
     if status != 0 && ranks::needs_pmix(&step) {
         report("srun", &lacks_pmix());
     }

@@ -57,7 +57,9 @@ impl Ranks {
         allow_descriptors(u64::from(step.ranks) * DESCRIPTORS_PER_RANK);
         let (mut ranks, mut commands) = (Ranks::default(), Vec::new());
         let mut add_own = |fd: io::Result<_>| {
-            fd.map(|fd| ranks.relay.add_sink(File::from(fd))).or_fail("cannot use the output")
+            fd.map(|fd| ranks.relay.add_sink(File::from(fd)))
+                .or_fail("cannot use the output")
+                .map_err(fail_job)
         };
         let own = [
             add_own(io::stdout().as_fd().try_clone_to_owned())?,

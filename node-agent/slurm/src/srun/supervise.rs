@@ -19,7 +19,7 @@ use rustix::io::retry_on_intr;
 use super::ledger::Entry;
 use super::options::Step;
 use super::ranks::Ranks;
-use super::{KILLED_STATUS, pmi, tree, variable};
+use super::{KILLED_STATUS, fail_job, pmi, tree, variable};
 use crate::{clock, print_message};
 
 /// A step whose ranks have started.
@@ -48,12 +48,13 @@ struct Supervisor<'a> {
 /// Runs a step, and returns its status. Each byte from `launcher` is a signal for the ranks. The caller has blocked the
 /// [handled signals](handled_signals).
 pub(super) fn run(step: &Step, entry: &mut Entry, launcher: &PipeReader) -> Result<u8, Failure> {
-    rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
-        .or_fail("cannot supervise the step")?;
-    let flags = SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK;
-    let signals = SignalFd::with_flags(&handled_signals(), flags).or_fail("cannot receive signals")?;
-    let (step_end, step_runs) = io::pipe().or_fail("cannot create a pipe")?;
-    let (relay_end, relay_runs) = io::pipe().or_fail("cannot create a pipe")?;
+    let prepare = || -> io::Result<_> {
+        rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
+        let flags = SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK;
+        Ok((SignalFd::with_flags(&handled_signals(), flags)?, io::pipe()?, io::pipe()?))
+    };
+    let (signals, (step_end, step_runs), (relay_end, relay_runs)) =
+        prepare().or_fail("cannot supervise the step").map_err(fail_job)?;
     let Ranks { pids, connections, relay, .. } =
         Ranks::start(step, entry.number).inspect_err(|_| tree::kill_all(drop))?;
     let relay = std::thread::spawn(move || {
@@ -200,7 +201,8 @@ impl Supervisor<'_> {
             }
             _ => return,
         };
-        if status != 0 {
+        // The reader of the errors may have stalled.
+        if status != 0 && !self.is_aborted {
             report(&format!("{}: task {rank}: {how}", variable("SLURMD_NODENAME")));
         }
         self.status = self.status.max(u8::try_from(status).unwrap_or(u8::MAX));
