@@ -9,7 +9,7 @@
 //! Some groups run only when they or their sections are named. `scale` needs 16 GiB of memory: `scale-memory`,
 //! `scale-idle`, `scale-tasks`. `workers` needs Docker and a quarter of an hour: `workers-xargs`, `workers-spread`,
 //! `workers-make`, `workers-build`, `workers-forks`, `workers-tasks`. So does `pools`, which needs Docker and seven minutes,
-//! and `slurm`, which needs Docker, Debian's packages and seven minutes: `slurm-sbatch`, `slurm-squeue`.
+//! and `slurm`, which needs Docker, Debian's packages and seven minutes: `slurm-sbatch`, `slurm-squeue`, `slurm-srun`.
 //! `checkpoints` and `suspensions` need 16 GiB of memory and about six minutes each.
 #![allow(clippy::cast_precision_loss, reason = "all values are far below 2^52")]
 
