@@ -3,7 +3,7 @@
 //! A program at home has no tracer that could add two counts. The thread therefore runs a few instructions of homing's,
 //! which transfer the remaining bytes, restore its registers and return the sum to the program. Their state is a frame
 //! on the thread's stack, and their page is ordinary anonymous memory that stays mapped. Such a thread needs no warden,
-//! and migrates like any other. A process that may not or cannot map a page gets them [in its text](ContinuationCode::install_in_text).
+//! and migrates like any other. A process that may not or cannot map a page gets them in the spare bytes of its text.
 //!
 //! The new call has moved no bytes itself, so the kernel restarts it after a handler with `SA_RESTART`, which would have
 //! ended the original. A guest [prevents that](without_restart). At home the restart repeats the `syscall` instruction with
