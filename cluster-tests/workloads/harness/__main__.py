@@ -10,20 +10,20 @@ import signal
 import subprocess
 import sys
 from dataclasses import asdict
-from itertools import cycle
+from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from . import cgroup, install, plot, recording, table
 from .cluster import NODES
-from .measure import WORK_PREFIX, ManagedRun, Runner, Settings
+from .measure import WORK_PREFIX, Runner, Settings, Variant
 from .system import REPOSITORY, BenchmarkError
 from .workload import Workload, builtin_names
 
 FAILURES = (BenchmarkError, OSError, subprocess.SubprocessError)
 # Without balancing no run is faster than natively, so a run with this speed-up needs no comparison.
 CLEAR_SPEEDUP = 1.25
-IS_RECOVERY_FIRST = cycle((True, False))
+TURNS = count()
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -36,13 +36,14 @@ def parse_arguments() -> argparse.Namespace:
     add("workloads", nargs="*", default=names, help=f"paths with a slash, or: {', '.join(names)}")
     add("--rounds", type=int, metavar="N", help="take medians of N rounds (3, or 1 with --quick)")
     add("--quick", action="store_true", help="estimate the native time, and never turn balancing off")
-    add("--scale", type=int, default=1, metavar="N", help="do N times the work")
+    add("--scale", type=int, default=1, metavar="N", help="do N times the work; the long form is 8")
     add("--delay", type=float, default=0, metavar="MS", help="lengthen the round trips to home")
     add("--check", action="store_true", help="use the check mode of the file cache")
     add("--recovery-cost", action="store_true", help="repeat each run with --no-recovery")
     add("--record", action="store_true", help="record the balancer's decisions instead of measuring")
     add("--cores", type=float, default=0.4, metavar="N", help="CPU quota of each node (0.4)")
     add("--binary", type=path, metavar="FILE", help="measure this homing instead of building one")
+    add("--against", type=path, metavar="FILE", action="append", default=[], help="also run this homing, in turn")
     add("--python-env", type=path, metavar="DIR", help="use this environment, without installing")
     add("--cache", type=path, metavar="DIR", help="keep inputs here (target/workloads)")
     add("--logs", type=path, metavar="DIR", help="keep each run's output, events, load and figures")
@@ -50,6 +51,10 @@ def parse_arguments() -> argparse.Namespace:
     args = parser.parse_args()
     if args.plot and (args.plot.suffix not in (".svg", ".png") or not args.plot.parent.is_dir()):
         parser.error("--plot needs the name of an .svg or .png file in an existing directory")
+    if not all(os.access(binary, os.X_OK) and binary.is_file() for binary in args.against):
+        parser.error("--against needs an executable file")
+    if len({binary.name for binary in args.against}) < len(args.against):
+        parser.error("the files of --against need different names")
     if args.rounds is None:
         args.rounds = 1 if args.quick else 3
     if min(args.rounds, args.scale, args.cores) <= 0 or not 0 <= args.delay < 1000:
@@ -80,25 +85,20 @@ def set_up(args: argparse.Namespace, workloads: list[Workload], scratch: Path) -
 
 
 def measure_round(runner: Runner, args: argparse.Namespace, logs: Path) -> table.Round:
-    def without_recovery() -> ManagedRun | None:
-        if not args.recovery_cost:
-            return None
-        return runner.managed(native, True, logs / "no-recovery", "--no-recovery")
-
     if args.quick:
         native = runner.estimated_native(logs / "native")
     else:
         native = runner.native(args.cores, logs / "native")
-    # The first run of a pair finds colder caches, so the order alternates.
-    if next(IS_RECOVERY_FIRST):
-        balanced = runner.managed(native, True, logs / "balanced")
-        uncovered = without_recovery()
-    else:
-        uncovered = without_recovery()
-        balanced = runner.managed(native, True, logs / "balanced")
+    variants = [Variant("balanced"), *(Variant(f"against-{binary.name}", binary) for binary in args.against)]
+    variants += [Variant("no-recovery", flags="--no-recovery")] if args.recovery_cost else []
+    # The first run finds colder caches, so the order rotates.
+    first = next(TURNS) % len(variants)
+    runs = {v.name: runner.managed(native, logs, v) for v in variants[first:] + variants[:first]}
+    balanced = runs["balanced"]
+    others = {binary.name: runs[f"against-{binary.name}"] for binary in args.against}
     may_be_slower = not args.quick and native.elapsed_s < CLEAR_SPEEDUP * balanced.elapsed_s
     on_and_off = runner.with_and_without_balancing(native, logs) if may_be_slower else None
-    result = table.Round(native, balanced, on_and_off, uncovered)
+    result = table.Round(native, balanced, on_and_off, runs.get("no-recovery"), others)
     (logs / "figures.json").write_text(json.dumps(asdict(result)))
     return result
 

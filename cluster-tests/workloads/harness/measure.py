@@ -8,7 +8,7 @@ import shutil
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -30,6 +30,16 @@ class Settings:
     delay_us: float
     checks_file_cache: bool
     cache: Path
+
+
+@dataclass(frozen=True)
+class Variant:
+    """One way to run a workload under homing. Its logs are in a directory of its name."""
+
+    name: str
+    binary: Path | None = None
+    flags: str = ""
+    is_balancing: bool = True
 
 
 @dataclass(frozen=True)
@@ -110,15 +120,16 @@ class Runner:
             file.write_text(json.dumps(asdict(run) | {"elapsed_s": run.cpu_s / cores}))
         return NativeRun(**json.loads(file.read_text()))
 
-    def managed(self, native: NativeRun, is_balancing: bool, logs: Path, flags: str = "") -> ManagedRun:
-        settings = self._settings
-        flags += " --report $run_flags" if settings.tools.has_report() else ""
+    def managed(self, native: NativeRun, round_logs: Path, variant: Variant) -> ManagedRun:
+        settings, logs = self._settings, round_logs / variant.name
+        tools = replace(settings.tools, homing=variant.binary or settings.tools.homing)
+        flags = variant.flags + (" --report $run_flags" if tools.has_report() else "")
         script = f'eval "homing run {flags} -- $command"'
         self._copy_input()
-        with self._cluster(logs) as cluster:
+        with self._cluster(logs, tools) as cluster:
             cluster.add_guests()
             added_delay_us = cluster.add_delay(settings.delay_us) if settings.delay_us else 0
-            cluster.start_agents(settings.cores, is_balancing, logs)
+            cluster.start_agents(settings.cores, variant.is_balancing, logs)
             home = cluster.home
             meter = _Meter(cluster, logs / "load")
             throttle = HomeThrottle(home, settings.cores)
@@ -154,16 +165,16 @@ class Runner:
         """Uses two clusters at once, because a machine's speed can drift by more than 5 % between runs."""
         with TemporaryDirectory(prefix=WORK_PREFIX) as work, ThreadPoolExecutor(1) as thread:
             other = Runner(self._workload, self._settings, Path(work))
-            unbalanced = thread.submit(other.managed, native, False, logs / "off")
+            unbalanced = thread.submit(other.managed, native, logs, Variant("off", is_balancing=False))
             try:
-                return self.managed(native, True, logs / "on"), unbalanced.result()
+                return self.managed(native, logs, Variant("on")), unbalanced.result()
             finally:
                 other._is_cancelled = True
 
-    def _cluster(self, logs: Path) -> Cluster:
+    def _cluster(self, logs: Path, tools: Tools | None = None) -> Cluster:
         shutil.rmtree(logs, ignore_errors=True)
         logs.mkdir(parents=True)
-        return Cluster(self._settings.tools, self._work)
+        return Cluster(tools or self._settings.tools, self._work)
 
     def _copy_input(self) -> None:
         shutil.rmtree(self._work / "run", ignore_errors=True)
