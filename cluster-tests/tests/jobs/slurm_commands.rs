@@ -100,6 +100,8 @@ pub(crate) fn slurms_commands_submit_and_report_jobs(backend: Backend) {
         ("sbatch -J $'a\\nb' --wrap true", "control characters"),
         ("printf '#!/bin/sh\\n#SBATCH -t soon\\n' | sbatch", "line 2"),
         ("echo true | sbatch", "#!"),
+        ("printf '#!/bin/sh\\rtrue\\r' | sbatch", "line breaks"),
+        ("echo '#SBATCH -c 1 \u{2014}mem=1G' | homing submit --sbatch -", "mem=1G"),
         ("srun -N 2 true", "one node"),
     ] {
         assert!(user.fails(line).contains(reason), "{line}");
