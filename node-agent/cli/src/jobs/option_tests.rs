@@ -126,18 +126,21 @@ fn each_field_of_scontrol_update_does_what_its_option_of_sbatch_does() {
 #[test]
 fn a_step_of_srun_applies_or_refuses_each_of_slurms_spellings() {
     // A step has its own meaning for these, and `--nodes` only refuses.
-    let is_shared = |spelling: &&Spelling| {
-        !["exclusive", "gpus-per-task", "nodes", "time"].contains(&first_entry(spelling).name)
-    };
+    let is_shared =
+        |spelling: &&Spelling| !["exclusive", "gpus-per-task", "nodes"].contains(&first_entry(spelling).name);
     for spelling in spellings().filter(is_shared) {
         let entry = first_entry(spelling);
         let (value, written) = (slurm_cases(entry).remove(0).0, format!("--{}", entry.name));
         let long = if value.is_empty() { written.clone() } else { format!("{written}={value}") };
         let unknown = Failure::from(OptionError::Unknown(written.clone()));
+        // Slurm's `srun` has these too, so they are refused by name.
+        let is_known = ["hold", "ntasks-per-gpu"].contains(&entry.name);
+        let unsupported = format!("{written} is not supported: ");
         let mut expected = Draft::for_slurm();
         expected.set_slurm(&Given { name: entry.name, written, value: Some(value.into()) }).unwrap();
         match (
-            spelling.scope,
+            // A step can have a time limit of its own.
+            if entry.name == "time" { Scope::Step } else { spelling.scope },
             slurm::Step::parse(vec![long.into(), "true".into()], u32::MAX).map_err(Failure::from),
         ) {
             (Scope::Step, Ok(step)) => assert_eq!(format!("{:?}", step.job), format!("{expected:?}")),
@@ -145,7 +148,9 @@ fn a_step_of_srun_applies_or_refuses_each_of_slurms_spellings() {
             (Scope::Step, Err(failure))
                 if failure.code == ExitCode::Refused && expected.slurm.gpus().is_some() => {}
             (Scope::WholeJob, Err(failure)) if failure.code == ExitCode::Usage && failure != unknown => {}
-            (Scope::BatchJob, Err(failure)) if failure.code == ExitCode::Usage => {}
+            (Scope::BatchJob, Err(failure)) if !is_known && failure == unknown => {}
+            (Scope::BatchJob, Err(failure))
+                if is_known && failure.code == ExitCode::Usage && failure.what.starts_with(&unsupported) => {}
             (_, other) => panic!("{spelling:?}: {other:?}"),
         }
     }
