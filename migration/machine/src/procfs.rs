@@ -38,9 +38,9 @@ pub use signals::{SignalSets, signals};
 #[cfg(test)]
 pub(crate) use stat::parse_stat;
 pub use stat::{
-    NUM_THREADS_FIELD, START_TIME_FIELD, TICKS_PER_S, is_alive, is_asleep, is_forked_without_exec,
-    is_runnable, now_ticks, parent_and_start, parse_stat_field, process_age, shows_runnable, stack_start,
-    start_ticks, start_unix_ms, stat, stat_field, stat_numbers,
+    NUM_THREADS_FIELD, START_TIME_FIELD, TICKS_PER_S, is_alive, is_forked_without_exec, is_runnable,
+    now_ticks, parent_and_start, parse_stat_field, process_age, shows_runnable, stack_start, start_ticks,
+    start_unix_ms, stat, stat_field, stat_numbers,
 };
 pub use status::{
     parse_status, peak_rss_kib, real_uid, state_letter, status_bytes, status_value, tracer,

@@ -54,7 +54,8 @@ impl Shadow {
             call.placed.as_ref().and_then(|placed| Transfer::of_call(call.nr.into(), &placed.args));
         let may_be_cut = transfer.is_some_and(|transfer| transfer.kind != TransferKind::Read);
         let sleeps = may_be_cut.then(|| procfs::voluntary_switches(pid, task.tid())).flatten();
-        call.sleeps_at_signal = sleeps.filter(|_| !procfs::is_asleep(task.tid()));
+        let is_asleep = || procfs::state_letter(&task.tid().to_string()).is_ok_and(|state| state == 'S');
+        call.sleeps_at_signal = sleeps.filter(|_| !is_asleep());
     }
 
     /// Returns whether the thread has taken a signal whose stop has not been handled yet.

@@ -53,12 +53,6 @@ pub fn is_runnable(tid: impl KernelPid) -> bool {
     stat(tid).is_some_and(|stat| shows_runnable(&stat))
 }
 
-/// Returns whether a thread is in a sleep that a signal would end (state `S`).
-#[must_use]
-pub fn is_asleep(tid: impl KernelPid) -> bool {
-    stat(tid).is_some_and(|stat| parse_stat_field(&stat, STATE_FIELD) == Some('S'))
-}
-
 /// Like [`is_runnable`], for a `stat` line that was already read.
 #[must_use]
 pub fn shows_runnable(stat: &str) -> bool {
