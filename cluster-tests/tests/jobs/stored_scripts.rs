@@ -48,6 +48,8 @@ pub(crate) fn a_job_runs_the_script_that_was_submitted(backend: Backend) {
 pub(crate) fn with_another_version(release: &Path) {
     // Stored scripts have arrived in the same release as this verb.
     let lacks_scripts = !Command::new(release).args(["requeue", "--help"]).output().unwrap().status.success();
+    let agent_help = Command::new(release).args(["agent", "--help"]).output().unwrap().stdout;
+    let lacks_scratch = !String::from_utf8_lossy(&agent_help).contains("--scratch-dir");
     for old_node in [1, 2] {
         let lab = Lab::new(Backend::Namespaces, 2).unwrap();
         let installation = Installation::new(&lab, old_node, release);
@@ -66,6 +68,19 @@ pub(crate) fn with_another_version(release: &Path) {
             );
             // n2 then has to decode a snapshot in which the other version has encoded a job.
             restart_agents(&session.lab, 2..=2, &[], &[]);
+        }
+        if old_node == 2 && !lacks_scripts && lacks_scratch {
+            session.write("/tmp/scratch.sh", "echo $SLURM_TMPDIR\n");
+            let warns = |home: &str| {
+                stderr(&session.homing(&format!("submit --home {home} /tmp/scratch.sh")))
+                    .contains("unset if it starts at n2")
+            };
+            wait_for("the version of n2 to be known", || warns("n2"));
+            assert!(!warns("n1"));
+            assert!(
+                warns("n2 --env SLURM_TMPDIR=/var/tmp/homing-task-1_0.0/tmp")
+                    && !warns("n2 --env SLURM_TMPDIR=/tmp")
+            );
         }
         installation.upgrade(&session.lab);
         wait_for("scripts to be stored", || {

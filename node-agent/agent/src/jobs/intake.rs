@@ -8,7 +8,7 @@ use cluster::queue::{
 use cluster::{ClusterHandle, ProposalId, ProposeError};
 use jobs::capacity::NodeCapacity;
 use jobs::pending_submissions::PendingSubmissions;
-use jobs::{capacity, file_pattern, launch};
+use jobs::{capacity, file_pattern, launch, scratch};
 use machine::clock::unix_ms;
 use machine::exit::{ExitCode, Failure, error_chain};
 use protocol::api::jobs::{JobResponse, NewJob};
@@ -25,7 +25,7 @@ use crate::peers::capabilities::CAPABILITY_PROCESS_TREES;
 
 impl Jobs {
     /// Validates a new job and completes it into a submission, resolving its dependencies and its home. Also
-    /// returns a warning if that home is not the default one.
+    /// returns a warning if that home is not the default one, or may give it no scratch directory.
     pub(super) fn prepare_submission(
         &self,
         context: &Context<'_>,
@@ -132,6 +132,10 @@ impl Jobs {
             ));
         }
         check_fits_a_node(&spec, &nodes, "cannot submit")?;
+        let warning = warning
+            .into_iter()
+            .chain(missing_scratch_warning(&spec, &nodes))
+            .reduce(|first, next| format!("{first}; {next}"));
         Ok((Submission { owner, origin: self.me.id, spec, at_unix_ms: unix_ms() }, warning))
     }
 
@@ -169,6 +173,27 @@ impl Jobs {
         check_caps(&state.queue, job.owner.uid, &spec, summary)?;
         check_fits_a_node(&spec, &self.node_capacities(context, &state), summary)
     }
+}
+
+/// Warns if a script names its scratch directory and may start at an earlier release, where `cd $SLURM_TMPDIR` enters the
+/// user's home directory.
+fn missing_scratch_warning(spec: &JobSpec, nodes: &[NodeCapacity]) -> Option<String> {
+    let script = String::from_utf8_lossy(&spec.options.script.as_ref()?.text);
+    // A job that is submitted from another one inherits the name of that one's directory.
+    let is_own = |value: &str| !value.is_empty() && scratch::task_directory(value.as_ref()).is_none();
+    let is_given = |name: &str| {
+        spec.setting
+            .env
+            .iter()
+            .any(|(key, value)| key == name.as_bytes() && is_own(&String::from_utf8_lossy(value)))
+    };
+    let name = [scratch::SLURM_VARIABLE, scratch::VARIABLE]
+        .into_iter()
+        .find(|name| script.contains(name) && !is_given(name))?;
+    let home = &nodes.iter().find(|node| node.runs_other_version && spec.allows_home(&node.name))?.name;
+    Some(format!(
+        "the script uses {name}, which will be unset if it starts at {home}; upgrade that node, or exclude it"
+    ))
 }
 
 fn check_caps(queue: &Queue, uid: u32, spec: &JobSpec, summary: &str) -> Result<(), Failure> {
