@@ -52,8 +52,10 @@ pub(crate) fn invalid_job_commands_are_refused_with_a_reason(backend: Backend) {
 pub(crate) fn jobs_wait_with_a_reason_while_the_disk_is_full(backend: Backend) {
     let session = UserSession::new(backend, 2);
     let records = "/var/lib/homing/jobs";
-    session.node().run(&["mount", "-t", "tmpfs", "-o", "size=128k", "tmpfs", records]).unwrap();
-    let fill = format!("sh -c \"head -c 128k /dev/zero >{records}/ballast\"");
+    // The ballast frees 124 KiB beyond the disk's reserve. That is within the user's quota, which would remove the record.
+    session.node().run(&["mount", "-t", "tmpfs", "-o", "size=2m", "tmpfs", records]).unwrap();
+    let fill =
+        format!("sh -ec \"cd {records}; head -c 1824k /dev/zero >filler; head -c 224k /dev/zero >ballast\"");
     assert_eq!(session.run_as(User::Root, &fill).code, 0, "the filler should fit on the disk exactly");
     let job = session.submit("-- sh -c \"head -c 200000 /dev/zero; echo end >&2; exit 4\"");
     wait_for("the job's note to report the full disk", || {
