@@ -125,7 +125,7 @@ pub fn send_to(
 /// The command name (`comm`) of a process that starts a step.
 pub const STEP_LAUNCHER_NAME: &str = "srun";
 
-/// That of its child, whose children are the step's ranks.
+/// The command name of its child, whose children are the step's ranks.
 pub const STEP_SUPERVISOR_NAME: &str = "homing-step";
 
 /// Returns whether a process is the recorded fork of the job's parent, which has yet to switch to the job's owner.

@@ -61,7 +61,7 @@ impl StepRecord {
     }
 }
 
-/// What the steps of one attempt have recorded.
+/// The records of one attempt's steps.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     /// Whole lines.

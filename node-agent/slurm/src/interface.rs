@@ -1,4 +1,4 @@
-//! What each command does with every option and input variable in the manual pages of Slurm 22.05.
+//! Defines how each command treats every option and input variable in the manual pages of Slurm 22.05.
 //!
 //! An option is implemented, accepted because it cannot change a result, or refused by name. A variable acts like its option.
 

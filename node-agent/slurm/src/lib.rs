@@ -75,7 +75,7 @@ pub async fn run(command: &str, args: Vec<OsString>, socket: &Path, ports_root: 
 /// Connects to the agent. On a machine where one has run since the boot, it waits while that may be restarting.
 async fn connect(socket: &Path) -> Result<JobClient, Failure> {
     let (began, has_run) = (Instant::now(), || socket.with_file_name("wardens").exists());
-    while !socket.exists() && has_run() && began.elapsed() < AGENT_RESTART_TIMEOUT {
+    while !socket.exists() && has_run() && began.elapsed() < MISSING_SOCKET_TIMEOUT {
         // The command has nothing else to do.
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -113,4 +113,4 @@ const INTERFACE_VERSION: &str = "22.05.8";
 const BAD_OPTION_STATUS: u8 = 255;
 
 /// Slurm's clients wait for 10 s, but a package upgrade takes longer.
-const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+const MISSING_SOCKET_TIMEOUT: Duration = Duration::from_secs(30);

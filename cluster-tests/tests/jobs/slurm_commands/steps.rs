@@ -1,4 +1,4 @@
-//! What Slurm's transcripts cannot show: steps that migrate or are refused, several nodes, and homing's own options.
+//! The behaviour that Slurm's transcripts cannot show: steps that migrate or are refused, several nodes, and homing's own options.
 
 use cluster_tests::harness::Tests;
 use cluster_tests::lab::{Backend, Lab};

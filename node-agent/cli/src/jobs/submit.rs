@@ -16,8 +16,7 @@ use super::environment::dropped_variables_warning;
 use super::new_job::{SlurmUse, Submission};
 use super::preflight;
 use super::script::stored;
-use crate::args::CommonArgs;
-use crate::args::CoreCount;
+use crate::args::{CommonArgs, CoreCount};
 use crate::run::cores;
 use crate::{OrFail, print_report, print_status};
 

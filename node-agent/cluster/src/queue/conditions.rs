@@ -12,7 +12,7 @@ use super::{AttemptEnd, Job, Queue, Task, TaskId, TaskState};
 /// Something that must happen to another job before a job starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
-    /// What must happen.
+    /// The event that the job waits for.
     pub event: JobEvent,
     /// The number of that job.
     pub job: u64,

@@ -41,9 +41,9 @@ pub(super) struct Ranks {
     files: HashMap<PathBuf, SinkId>,
 }
 
-/// What a rank's stream leads to.
+/// The source or destination of a rank's stream.
 enum Stream {
-    /// That of `srun`.
+    /// The same stream of `srun` itself.
     Own,
     Nothing,
     File(PathBuf),

@@ -28,7 +28,7 @@ struct Source {
     sink: usize,
     label: Option<String>,
     is_buffered: bool,
-    /// What has been read and not written, which is less than a line after each step of the copy.
+    /// The bytes that have been read and not written. Between two reads, that is less than a line.
     pending: Vec<u8>,
 }
 

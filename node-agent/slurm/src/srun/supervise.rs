@@ -41,7 +41,7 @@ struct Supervisor<'a> {
     is_job_terminated: bool,
     /// When the unfinished lines are written, because the whole job is about to be killed.
     flush_at: Option<Duration>,
-    /// Whether `srun` has been told to end, or has died.
+    /// Whether `srun` has received a signal that kills the step, or has died.
     is_aborted: bool,
 }
 
