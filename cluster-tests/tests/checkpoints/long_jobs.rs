@@ -220,6 +220,12 @@ pub(super) fn with_changed_outputs() {
         assert_fails(&shell, &format!("homing resume {id}"), 6, reason);
     }
     assert_eq!(["foreign", "rewritten"].map(|name| shell.read(name)), ["first\nsecond\n", "rerun\n"]);
+    let writer =
+        shell.start_as(User::Colleague, "sh -c 'exec 3>>foreign; echo $$ >writer.pid; exec sleep 1000'");
+    shell.pid("writer");
+    assert_fails(&shell, &format!("homing resume {foreign}"), 6, "another program has it open for writing");
+    assert_eq!(shell.read("foreign"), "first\nsecond\n");
+    drop(writer);
     // The lab gives a file another inode at each boot, which holds the database's job again.
     for id in [journal, foreign, rotated, rewritten] {
         wait_until(&lab, "the consent", || attempt(&shell, &format!("homing resume {id}")).code == 0);

@@ -132,6 +132,15 @@ pub(super) fn take(
 }
 
 impl Lock {
+    /// Excludes all other locks of `fcntl`.
+    pub(super) const WHOLE_FILE: Lock =
+        Lock { kind: LockKind::OpenFile, is_exclusive: true, start: 0, length: 0 };
+
+    pub(super) fn range(&self) -> libc::flock {
+        let (l_start, l_len) = (self.start.cast_signed(), self.length.cast_signed());
+        libc::flock { l_type: self.mode(), l_whence: 0, l_start, l_len, l_pid: 0 }
+    }
+
     #[expect(clippy::cast_possible_truncation, reason = "the constants are below 4")]
     fn mode(&self) -> i16 {
         (if self.is_exclusive { libc::F_WRLCK } else { libc::F_RDLCK }) as i16
@@ -148,8 +157,7 @@ impl Lock {
             };
             return flock(file, operation) == Err(rustix::io::Errno::WOULDBLOCK);
         }
-        let (l_start, l_len) = (self.start.cast_signed(), self.length.cast_signed());
-        let mut range = libc::flock { l_type: self.mode(), l_whence: 0, l_start, l_len, l_pid: 0 };
+        let mut range = self.range();
         fcntl(file, FcntlArg::F_OFD_GETLK(&mut range)).is_ok() && i32::from(range.l_type) != libc::F_UNLCK
     }
 }

@@ -14,7 +14,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use checkpoint::caller::Mounts;
 use checkpoint::file::CheckpointFile;
 use checkpoint::restore::{
-    DeletedFiles, GrownOutput, GuessedFiles, MissingCode, RestoreError, Restorer, Rollback,
+    DeletedFiles, FileId, GrownOutput, GuessedFiles, MissingCode, RestoreError, Restorer, Rollback,
     create_temporary_files,
 };
 use checkpoint::{link, skeleton};
@@ -22,6 +22,7 @@ use cluster::queue::{AttemptEnd, JobOwner};
 use itertools::Itertools;
 use machine::exit::error_chain;
 use machine::mark::RunMark;
+use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
 use machine::sys::namespaces::{fork_child, wait_child};
 use machine::sys::{confine, fds, inherited, spawn};
@@ -97,6 +98,8 @@ enum Report {
     Done(Option<String>),
     Late(String),
     Failed(RestoreFailure),
+    /// Asks whether another process can write to an output. The reply is one byte, which is 0 if none can.
+    FindWriter(FileId),
 }
 
 impl Report {
@@ -107,18 +110,29 @@ impl Report {
             None,
         )?)
     }
+}
 
-    /// Returns the warning that comes with a success, if any.
-    async fn receive(restorer: &Link) -> Result<Option<String>, ResumeError> {
-        let report = restorer.receive_from_user().await.and_then(|message| stored::decode(&message).ok());
-        match report {
-            Some(Report::Done(warning)) => Ok(warning),
-            Some(Report::Late(path)) => Err(ResumeError::Late(path)),
-            Some(Report::Failed(failure)) => Err(ResumeError::Failed(failure)),
-            None => {
-                Err(ResumeError::Failed(RestoreFailure::new("the process that restores it has been killed")))
+/// The parent's view of the process that reads the checkpoint.
+struct RestorerProcess {
+    link: Link,
+    pid: LocalPid,
+}
+
+impl RestorerProcess {
+    /// Answers its questions until it reports an outcome. Returns the warning that comes with a success, if any.
+    async fn outcome(&self) -> Result<Option<String>, ResumeError> {
+        while let Some(message) = self.link.receive_from_user().await {
+            match stored::decode(&message) {
+                Ok(Report::Done(warning)) => return Ok(warning),
+                Ok(Report::Late(path)) => return Err(ResumeError::Late(path)),
+                Ok(Report::Failed(failure)) => return Err(ResumeError::Failed(failure)),
+                Ok(Report::FindWriter(file)) => {
+                    _ = self.link.send(&[file.has_writer(self.pid.get()).into()], None);
+                }
+                Err(_) => break,
             }
         }
+        Err(ResumeError::Failed(RestoreFailure::new("the process that restores it has been killed")))
     }
 }
 
@@ -176,9 +190,9 @@ impl Resumption<'_> {
         let writers = OutputWriter::continuing_pair(output_dir)?;
         self.record.write_started(self.lock, &program.started)?;
         self.record.clear_suspended(self.lock).map_err(|error| lost(&error.to_string()))?;
-        restorer.send(RUN_MESSAGE, None).map_err(|errno| lost(&errno.to_string()))?;
+        restorer.link.send(RUN_MESSAGE, None).map_err(|errno| lost(&errno.to_string()))?;
         tokio::select! {
-            reply = Report::receive(&restorer) => match reply {
+            reply = restorer.outcome() => match reply {
                 Ok(_) => Ok((program, writers)),
                 Err(ResumeError::Failed(failure)) => Err(lost(&failure.reason)),
                 Err(_) => Err(lost("its restorer has sent an invalid report")),
@@ -205,8 +219,8 @@ impl Resumption<'_> {
         ResumeError::Interrupted
     }
 
-    /// Returns the complete tree, which is still stopped, and the link to its restorer.
-    async fn restore(&self) -> Result<(Link, RunningProgram), ResumeError> {
+    /// Returns the complete tree, which is still stopped, and its restorer.
+    async fn restore(&self) -> Result<(RestorerProcess, RunningProgram), ResumeError> {
         if self.record.is_stored_script_used()? {
             // A reboot has emptied the run directory.
             AttemptScript::of(self.launch).map_or(Ok(()), |script| script.write_copy())?;
@@ -242,7 +256,7 @@ impl Resumption<'_> {
             is_outdated: self.record.has_mark(Mark::Outdated) && self.rollback.is_none(),
         };
         let waits_for_files = self.is_patient && BootPatience::current(&self.launch.wardens).is_some();
-        let (restorer, _) = self.fork(kept, move |parent| {
+        let (link, pid) = self.fork(kept, move |parent| {
             let restored =
                 self.run_restorer((saved, waits_for_files), &to_builder, [out_end, err_end], parent);
             restored
@@ -250,7 +264,8 @@ impl Resumption<'_> {
                 .send(parent)
         })?;
         drop(to_restorer);
-        let restore_warning = Report::receive(&restorer).await?;
+        let restorer = RestorerProcess { link, pid };
+        let restore_warning = restorer.outcome().await?;
         let pid =
             builder.receive().await.and_then(|(bytes, _)| bytes.try_into().ok()).map(u32::from_ne_bytes);
         // Only then is the program this process's child.
@@ -288,7 +303,7 @@ impl Resumption<'_> {
         if waits_for_files && let Some(path) = checkpoint.description.first_missing_path() {
             return Ok(Report::Late(shorten_reason(&path.to_string_lossy())));
         }
-        let cut_off = self.roll_back(&mut checkpoint)?;
+        let cut_off = self.roll_back(&mut checkpoint, parent)?;
         let deleted = if self.rollback.is_some() { DeletedFiles::Named } else { DeletedFiles::Needed };
         let restorer = Restorer::new(&checkpoint, GrownOutput::KeepAppended, (deleted, self.guessed))?;
         let restored = restorer.restore(builder, [null.as_fd(), out.as_fd(), err.as_fd()], |_| {})?;
@@ -305,12 +320,22 @@ impl Resumption<'_> {
     }
 
     /// Takes the outputs back after a loss. Returns a warning that says where their later content is.
-    fn roll_back(&self, checkpoint: &mut CheckpointFile) -> Result<Option<String>, RestoreError> {
+    fn roll_back(
+        &self,
+        checkpoint: &mut CheckpointFile,
+        parent: &OwnedFd,
+    ) -> Result<Option<String>, RestoreError> {
         let Some(pending) = self.rollback else { return Ok(None) };
         let rollback = Rollback {
             is_shared: &|path| is_shared_by_tasks(self.launch, path),
             is_private: &|path| {
                 TaskDirectory::of(self.launch).is_some_and(|directory| directory.contains(path))
+            },
+            has_writer: &|file| {
+                let mut reply = [1];
+                let _ =
+                    Report::FindWriter(file).send(parent).map(|()| fds::receive(parent.as_fd(), &mut reply));
+                reply != [0]
             },
             ended_at: UNIX_EPOCH + Duration::from_millis(pending.gone_unix_ms),
             is_agreed: self.guessed == GuessedFiles::OmitReported(SHARED_OUTPUTS_RECEIPT),
@@ -327,7 +352,7 @@ impl Resumption<'_> {
         &self,
         mut kept: Vec<RawFd>,
         work: impl FnOnce(&OwnedFd) -> io::Result<()>,
-    ) -> io::Result<(Link, machine::pid::LocalPid)> {
+    ) -> io::Result<(Link, LocalPid)> {
         let (socket, childs_end) = fds::socket_pair()?;
         kept.extend([0, 1, 2, childs_end.as_raw_fd()]);
         let child = || {

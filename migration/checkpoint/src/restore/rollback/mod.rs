@@ -3,6 +3,7 @@
 //! Nothing records who has written to a file since then. So whatever is taken out of one is kept in a file beside it.
 
 mod exclusion;
+mod writers;
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -18,6 +19,7 @@ use itertools::Itertools;
 use machine::user_files::{self, PathFd};
 use rustix::fs::{Mode, OFlags};
 
+pub use self::writers::FileId;
 use super::files::{FileState, file_error};
 use super::{RestoreError, fill, locks};
 use crate::content::{Store, Stores};
@@ -36,6 +38,9 @@ pub struct Rollback<'a> {
     /// Returns whether an output is in the tree's own directory, where the tree could mistake a kept file for its work.
     #[debug(skip)]
     pub is_private: &'a dyn Fn(&Path) -> bool,
+    /// Returns [whether another process can write](FileId::has_writer) to a file, which only root can find out.
+    #[debug(skip)]
+    pub has_writer: &'a dyn Fn(FileId) -> bool,
     /// A time after which the tree has not written.
     pub ended_at: SystemTime,
     /// Whether the user has agreed to take back the outputs that may hold another program's work.
@@ -75,7 +80,8 @@ impl Rollback<'_> {
         for (index, SavedFile { path, .. }) in
             tree.files.iter().enumerate().filter(|(_, file)| file.is_output())
         {
-            exclusion::recover_parked(path.as_path(), tree.inodes.get(index).copied())
+            let owner = tree.owners.get(path).map(|owner| owner.uid);
+            exclusion::recover_parked(path.as_path(), tree.inodes.get(index).copied(), owner)
                 .map_err(file_error("take back", path.as_path()))?;
         }
         let changes = self.find_changes(tree);
@@ -87,9 +93,10 @@ impl Rollback<'_> {
         checkpoint.verify(|_| {})?;
         for path in changes.outputs.iter().map(|output| output.saved.path.as_path()) {
             let found = PathFd::locate(path).ok().filter(|_| !path.is_symlink());
-            found.iter().try_for_each(exclusion::refuse_writers).map_err(file_error("take back", path))?;
+            let refuse = |found| exclusion::refuse_writers(found, self.has_writer);
+            found.iter().try_for_each(refuse).map_err(file_error("take back", path))?;
         }
-        let extension = changes.take_back(checkpoint, self.is_private)?;
+        let extension = changes.take_back(checkpoint, self)?;
         // Such a file is opened whatever it has.
         changes
             .logs
@@ -165,7 +172,7 @@ impl Changes<'_> {
     fn take_back(
         &self,
         checkpoint: &CheckpointFile,
-        is_private: &dyn Fn(&Path) -> bool,
+        Rollback { is_private, has_writer, .. }: &Rollback<'_>,
     ) -> Result<Option<String>, RestoreError> {
         let (tree, mut stores, mut opened) = (&checkpoint.description, Stores::default(), Vec::new());
         let extension = format!("cut-{}", machine::clock::unix_ms());
@@ -187,8 +194,9 @@ impl Changes<'_> {
         tree.areas.iter().for_each(|area| stores.insert(area.owner, Store::Ignored));
         let cut = self.outputs.iter().try_for_each(|output| {
             let path = output.saved.path.as_path();
-            let file =
-                output.cut(tree, &asides[path], !is_private(path)).map_err(file_error("take back", path))?;
+            let file = output
+                .cut(tree, &asides[path], !is_private(path), has_writer)
+                .map_err(file_error("take back", path))?;
             if !output.has_grown {
                 stores.insert(AreaOwner::File(output.index), Store::File(file.try_clone()?));
             }
@@ -220,7 +228,13 @@ impl Changes<'_> {
 
 impl Output<'_> {
     /// Opens or creates the output with its saved size, once the file `aside` has what that removes, if it `keeps_rest`.
-    fn cut(&self, tree: &Description, aside: &Path, keeps_rest: bool) -> io::Result<File> {
+    fn cut(
+        &self,
+        tree: &Description,
+        aside: &Path,
+        keeps_rest: bool,
+        has_writer: &dyn Fn(FileId) -> bool,
+    ) -> io::Result<File> {
         let (path, size) = (self.saved.path.as_path(), self.fingerprint.size);
         let mode = tree.owners.get(&self.saved.path).map_or(PRIVATE_MODE, |owner| owner.mode & 0o777);
         let is_only_output = |found: &Metadata| {
@@ -250,7 +264,7 @@ impl Output<'_> {
                     })?;
                 }
                 let newcomer = aside.with_added_extension("new");
-                exclusion::change_alone(&found, (path, &newcomer), resize).inspect_err(|_| {
+                exclusion::change_alone(&found, (path, &newcomer), has_writer, resize).inspect_err(|_| {
                     if !is_changed.get() {
                         let _ = fs::remove_file(aside);
                     }
