@@ -65,15 +65,48 @@ pub(crate) fn program_key(pid: u32, homing: &Path) -> Option<String> {
     let file = fs::read_link(format!("/proc/{pid}/exe")).ok().filter(|file| file != homing)?;
     // During `exec`, the command line is briefly empty.
     let arguments = Some(machine::procfs::arguments(pid)).filter(|arguments| !arguments.is_empty())?;
-    let script = arguments.get(1).map(Vec::as_slice).filter(|argument| looks_like_a_file(argument));
+    let command = machine::procfs::command(pid).ok()?;
+    let script = arguments.get(1).map(Vec::as_slice).filter(|argument| is_script(argument, &file, &command));
     let mut hasher = DefaultHasher::new();
     (file, script).hash(&mut hasher);
     Some(format!("{:016x}{USER_SEPARATOR}{}", hasher.finish(), machine::procfs::real_uid(pid).ok()?))
 }
 
-fn looks_like_a_file(argument: &[u8]) -> bool {
-    !argument.starts_with(b"-") && argument.iter().any(|byte| b"./".contains(byte))
+/// Returns whether a first argument is a script. That of any other program is its input, which differs for each task of a farm.
+fn is_script(argument: &[u8], executable: &Path, command: &str) -> bool {
+    let name = executable.file_name().unwrap_or_default().to_string_lossy();
+    let is_interpreter = INTERPRETERS.contains(&name.trim_end_matches(|c: char| !c.is_ascii_alphabetic()));
+    // The kernel names a process after the script with `#!` that it has executed.
+    let is_executed = argument
+        .rsplit(|byte| *byte == b'/')
+        .next()
+        .is_some_and(|script| script.get(..COMMAND_BYTES_MAX).unwrap_or(script) == command.as_bytes());
+    let looks_like_a_file = !argument.starts_with(b"-") && argument.iter().any(|byte| b"./".contains(byte));
+    looks_like_a_file && (is_interpreter || is_executed)
 }
+
+/// The names of executables that take a script as their first argument, without their versions.
+const INTERPRETERS: [&str; 16] = [
+    "bash",
+    "dash",
+    "java",
+    "julia",
+    "ksh",
+    "lua",
+    "luajit",
+    "node",
+    "octave-cli",
+    "perl",
+    "php",
+    "pypy",
+    "python",
+    "ruby",
+    "tclsh",
+    "zsh",
+];
+
+/// The length at which the kernel cuts the name of a process.
+const COMMAND_BYTES_MAX: usize = 15;
 
 /// Plausibility limit for the memory size that a guest reports, in MiB.
 const PLAUSIBLE_MEMORY_MAX_MIB: f64 = 1e8;
@@ -109,6 +142,18 @@ mod tests {
         assert!(plain.ends_with(&format!("/{}", machine::procfs::real_uid(std::process::id()).unwrap())));
         assert!(plain != one && one != other);
         assert_eq!(program_key(std::process::id(), &std::env::current_exe().unwrap()), None);
+    }
+
+    #[test]
+    fn the_input_of_a_program_is_no_script() {
+        for case @ (argument, executable, command, expected) in [
+            ("1.jpg", "/usr/bin/convert-im6.q16", "convert", false),
+            ("a.py", "/usr/bin/python3.11", "python3", true),
+            ("-mpip.main", "/usr/bin/python3.11", "python3", false),
+            ("./a-very-long-name.scm", "/usr/bin/guile-3.0", "a-very-long-nam", true),
+        ] {
+            assert_eq!(is_script(argument.as_bytes(), Path::new(executable), command), expected, "{case:?}");
+        }
     }
 
     #[test]
