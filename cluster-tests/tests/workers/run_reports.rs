@@ -1,5 +1,6 @@
 //! `homing nproc`, `homing run --cores`, and the reports of runs and jobs.
 
+use cluster_tests::support::call_counts;
 use serde_json::{Value, json};
 
 use super::Test;
@@ -80,9 +81,17 @@ fn runs_and_jobs_report_their_work_away() {
     wait_until(&lab, "the gain so far", || {
         lineage(&lab, shell.pid("run")).is_some_and(|entry| entry["run"]["gain_percent"].is_u64())
     });
+    let pid = shell.pid("run");
+    wait_until(&lab, "the calls", || shell.run(&format!("homing why {pid}")).contains("% getsid"));
+    // The run is sampled between two polls of its warden.
+    for _ in 0..2 {
+        let before = call_counts(&lab, pid).1;
+        wait_until(&lab, "another poll", || call_counts(&lab, pid).1 > before);
+    }
     shell.write("go", "");
     let finished = running.finish(wait_timeout()).unwrap();
     let text = String::from_utf8_lossy(&finished.stderr);
+    assert!(text.contains("forwarded calls: ") && text.contains("% getsid"), "{text}");
     assert!(finished.code == 3 && finished.output.is_empty() && text.contains("on 2 nodes"), "{text}");
 
     assert_eq!(shell.wait(&id), 3);
@@ -182,6 +191,8 @@ for _ in range(30):
     os.wait()
 open(sys.argv[1] + '.pid', 'w').write(f'{os.getpid()}\n')
 while not os.path.exists('go'):
+    for _ in range(10):
+        os.getsid(1)
     time.sleep(0.05)
 compute(0.5)
 sys.exit(3)

@@ -348,6 +348,9 @@ pub struct WardenStatus {
     /// The kind of reason in `file_cache_off`.
     #[serde(default, with = "added")]
     pub file_cache_off_code: Option<ReasonCode>,
+    /// The names and counts of the most frequent of `calls`, in that order. Only home wardens report them.
+    #[serde(default, with = "added")]
+    pub frequent_calls: Vec<(String, u64)>,
 }
 
 /// Whether a family that is away could continue from its recovery point.
@@ -384,6 +387,7 @@ impl WardenStatus {
             cached_calls: 0,
             file_cache_off: None,
             file_cache_off_code: None,
+            frequent_calls: Vec::new(),
             recovery: None,
         }
     }

@@ -107,6 +107,7 @@ impl PlacementQuery {
             stays_home,
             stay_code: stay_code.map(str::to_owned),
             forwarded_calls: family.map_or(0, |family| family.status.calls),
+            frequent_calls: family.map(|family| family.status.frequent_calls.clone()).unwrap_or_default(),
             cached_calls: family.map_or(0, |family| family.status.cached_calls),
             file_cache_off: family
                 .and_then(|family| family.status.file_cache_off.as_deref().map(String::from)),

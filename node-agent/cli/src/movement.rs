@@ -5,6 +5,7 @@ use std::time::Duration;
 use machine::exit::{ExitCode, Failure};
 use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::outlook::{Outlook, OutlookQuery};
+use protocol::api::runs::ForwardedCalls;
 use protocol::api::{Gain, MigrationPlan, MoveRequest, RefusalReason, Request, Response, Target, WhyReport};
 use protocol::control::{MoveReport, Sharing};
 use serde::Serialize;
@@ -179,6 +180,9 @@ fn format_why_report(report: &WhyReport, unbalanced_node: Option<&str>) -> Strin
             text.push_str(&format!("  {:width$}    {}\n", "", reason_line(reason)));
         }
     }
+    if let Some(line) = ForwardedCalls::new(report.forwarded_calls, &report.frequent_calls).line() {
+        text.push_str(&format!("  {line}\n"));
+    }
     if report.cached_calls > 0 {
         let (cached, forwarded) = (format_count(report.cached_calls, "call", "s"), report.forwarded_calls);
         text.push_str(&format!("  file cache: {cached} answered at the guest, {forwarded} forwarded home\n"));
@@ -316,6 +320,7 @@ mod tests {
             cached_calls: 0,
             file_cache_off: None,
             file_cache_off_code: None,
+            frequent_calls: Vec::new(),
             recovery: None,
             stays_home: None,
             stay_code: None,

@@ -12,7 +12,7 @@ use machine::procfs;
 use machine::runs::FileId;
 use protocol::api::client::{Client, unexpected_reply};
 use protocol::api::jobs::JobRequest;
-use protocol::api::runs::RunReport;
+use protocol::api::runs::{ForwardedCalls, RunReport};
 use protocol::api::{Request, Response};
 
 use super::args::{CommonArgs, RunArgs};
@@ -86,8 +86,9 @@ fn print_run_report(common: &CommonArgs) -> Result<(), Failure> {
     })?;
     let timed_out =
         |_| Failure::new(ExitCode::NoAgent, "cannot report on the run", "the agent does not answer");
-    let (report, detail): (RunReport, Option<String>) = reply.map_err(timed_out)??.content()?;
-    for (index, line) in report.lines(detail.as_deref()).iter().enumerate() {
+    let (report, detail, calls): (RunReport, Option<String>, ForwardedCalls) =
+        reply.map_err(timed_out)??.content()?;
+    for (index, line) in report.lines(detail.as_deref(), &calls).iter().enumerate() {
         print_status(common, &format!("{} {line}", if index == 0 { "homing:" } else { " " }));
     }
     Ok(())

@@ -451,6 +451,9 @@ pub enum Response {
         report: runs::RunReport,
         /// An example of the obstacle, which can name the user's files.
         detail: Option<String>,
+        /// The calls that home has executed for the run.
+        #[serde(default, with = "transport::wire::added")]
+        calls: runs::ForwardedCalls,
     },
     /// Reply to `ExportState`.
     StateExported {

@@ -378,6 +378,7 @@ fn messages_of_users_and_answers_to_them() {
             cached_calls: 9,
             file_cache_off: None,
             file_cache_off_code: None,
+            frequent_calls: Vec::new(),
             recovery: None,
             stays_home: None,
             stay_code: None,
@@ -460,6 +461,7 @@ fn messages_between_agent_and_warden() {
             cached_calls: 0,
             file_cache_off: None,
             file_cache_off_code: None,
+            frequent_calls: Vec::new(),
             recovery: None,
         };
         let requests = [

@@ -5,7 +5,8 @@ pub(super) mod in_warden;
 pub(super) mod restart;
 pub(super) mod work;
 
-use std::collections::VecDeque;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -40,6 +41,19 @@ pub struct CallCounts {
     pub executed: u64,
     /// Number of those with [side effects](has_side_effects).
     pub with_side_effects: u64,
+    /// Number of each system call, which has a row in the table.
+    by_number: BTreeMap<u32, u64>,
+}
+
+impl CallCounts {
+    /// Returns the names and counts of the most frequent system calls, in that order.
+    #[must_use]
+    pub fn most_frequent(&self) -> Vec<(String, u64)> {
+        let mut counts: Vec<_> = self.by_number.iter().collect();
+        counts.sort_by_key(|(_, count)| Reverse(**count));
+        let most = counts.into_iter().take(FREQUENT_CALLS_MAX);
+        most.map(|(nr, count)| (syscalls::name(*nr).to_owned(), *count)).collect()
+    }
 }
 
 /// The queued work of one shadow thread, and its reply to the last forwarded system call.
@@ -255,9 +269,14 @@ impl ThreadCalls {
     pub(super) fn on_started(&mut self, counts: &mut CallCounts, nr: Option<i64>) {
         counts.executed += 1;
         counts.with_side_effects += u64::from(nr.is_none_or(has_side_effects));
+        if let Some(nr) = nr.and_then(|nr| nr.try_into().ok()) {
+            *counts.by_number.entry(nr).or_default() += 1;
+        }
         self.deadline = None;
     }
 }
+
+const FREQUENT_CALLS_MAX: usize = 8;
 
 /// Maximum length of a shadow thread's work queue. It has space for one call, all updates of the signal mask and signal
 /// actions before and after it, the changes to descriptors, the batches of writes, and some exits.

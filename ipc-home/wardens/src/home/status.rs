@@ -51,6 +51,12 @@ impl HomeWarden {
             call_bytes: self.calls.forwarded_bytes,
             effects: self.family.effectful_calls().saturating_sub(self.family.effectful_calls_at_move),
             refused_calls,
+            frequent_calls: self
+                .family
+                .deputy
+                .iter()
+                .flat_map(|deputy| deputy.counts.most_frequent())
+                .collect(),
             remote_access_percent: self.latest_trips.percent(),
             cached_calls: self.calls.cached_calls,
             file_cache_off_code: file_cache_off.as_ref().map(|reason| reason.code),

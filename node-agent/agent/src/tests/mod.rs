@@ -194,6 +194,7 @@ impl TestAgent {
             cached_calls: 0,
             file_cache_off: None,
             file_cache_off_code: None,
+            frequent_calls: Vec::new(),
             recovery: None,
         }
     }

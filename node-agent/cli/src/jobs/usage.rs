@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use itertools::Itertools;
 use protocol::api::jobs::JobRow;
+use protocol::api::runs::ForwardedCalls;
 use protocol::api::usage::RecordedUsage;
 use time::UtcOffset;
 
@@ -32,7 +33,7 @@ pub(super) fn render_usage(rows: &[JobRow], colourful: bool) -> Table<&JobRow> {
 /// Returns the lines that follow the table of a single job.
 pub(super) fn report_lines(rows: &[JobRow]) -> Option<Vec<String>> {
     let [row] = rows else { return None };
-    Some(row.usage.as_ref()?.report?.lines(None))
+    Some(row.usage.as_ref()?.report?.lines(None, &ForwardedCalls::default()))
 }
 
 fn measured(row: &JobRow) -> Option<&RecordedUsage> {

@@ -198,6 +198,7 @@ mod tests {
             cached_calls: 0,
             file_cache_off: None,
             file_cache_off_code: None,
+            frequent_calls: Vec::new(),
             recovery: None,
             stays_home: None,
             stay_code: None,

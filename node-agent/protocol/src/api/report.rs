@@ -126,6 +126,9 @@ pub struct WhyReport {
     /// The kind of reason in `file_cache_off`; `None` also if release 0.3.0 or earlier has given the reason.
     #[serde(default, with = "transport::wire::added")]
     pub file_cache_off_code: Option<ReasonCode>,
+    /// The names and counts of up to eight system calls among `forwarded_calls`, starting with the most frequent.
+    #[serde(default, with = "transport::wire::added")]
+    pub frequent_calls: Vec<(String, u64)>,
 }
 
 /// The writable memory that a process shares with others, and the cost of leaving it at home.

@@ -1,5 +1,6 @@
 //! The cores that a run could use, and the report on what it has gained.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use cluster::queue::{GainBasis, RecordedAttempt, RunCoverage, RunObstacle};
@@ -115,7 +116,7 @@ impl RunReport {
 
     /// Returns the report as lines of text. `detail` follows the obstacle.
     #[must_use]
-    pub fn lines(&self, detail: Option<&str>) -> Vec<String> {
+    pub fn lines(&self, detail: Option<&str>, calls: &ForwardedCalls) -> Vec<String> {
         let [run_s, cpu_s, away_s] =
             [self.run_ms, self.cpu_ms, self.away_cpu_ms].map(|ms| ms as f64 / 1000.0);
         let nodes = self.nodes_text();
@@ -125,6 +126,7 @@ impl RunReport {
             format!("estimated gain: {gain:.1} times as fast as at home alone"),
         ];
         lines.extend(self.coverage.map(describe_coverage));
+        lines.extend(calls.line());
         if let Some(obstacle) = self.obstacle {
             let detail = detail.map(|detail| format!(" ({detail})")).unwrap_or_default();
             lines.push(format!("main obstacle: {}{detail}", obstacle.description()));
@@ -133,6 +135,47 @@ impl RunReport {
         lines
     }
 }
+
+/// The system calls that a home has executed for one or more families.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForwardedCalls {
+    total: u64,
+    /// The counts of those that were among the most frequent of their family.
+    by_name: BTreeMap<String, u64>,
+}
+
+impl ForwardedCalls {
+    /// Takes the counts of one family.
+    #[must_use]
+    pub fn new(total: u64, frequent: &[(String, u64)]) -> ForwardedCalls {
+        ForwardedCalls { total, by_name: frequent.iter().cloned().collect() }
+    }
+
+    /// Adds the calls of other families.
+    pub fn add(&mut self, other: &ForwardedCalls) {
+        self.total += other.total;
+        for (name, count) in &other.by_name {
+            *self.by_name.entry(name.clone()).or_default() += count;
+        }
+    }
+
+    /// Returns a line that names the most frequent calls, unless there are too few to matter.
+    #[must_use]
+    pub fn line(&self) -> Option<String> {
+        let total = Some(self.total).filter(|total| *total >= NOTABLE_CALLS_MIN)?;
+        let mut shares: Vec<_> =
+            self.by_name.iter().map(|(name, count)| (100 * count / total, name)).collect();
+        shares.sort_by_key(|(percent, _)| Reverse(*percent));
+        let named = shares.iter().take(NAMED_CALLS_MAX).filter(|(percent, _)| *percent >= NAMED_PERCENT_MIN);
+        let named: Vec<_> =
+            named.map(|(percent, name)| format!("{percent} % {}", transport::escape::line(name))).collect();
+        (!named.is_empty()).then(|| format!("forwarded calls: {total}, of which {}", named.join(", ")))
+    }
+}
+
+const NOTABLE_CALLS_MIN: u64 = 100;
+const NAMED_CALLS_MAX: usize = 3;
+const NAMED_PERCENT_MIN: u64 = 5;
 
 fn describe_coverage(RunCoverage { covered_percent, point_age_max_ms, recoveries }: RunCoverage) -> String {
     let age_s = point_age_max_ms.div_ceil(1000);

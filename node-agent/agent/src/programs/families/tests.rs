@@ -26,6 +26,7 @@ fn status(role: WardenRole, calls: u64) -> WardenStatus {
         cached_calls: 0,
         file_cache_off: None,
         file_cache_off_code: None,
+        frequent_calls: Vec::new(),
         recovery: None,
     }
 }

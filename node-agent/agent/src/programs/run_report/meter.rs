@@ -10,6 +10,7 @@ use cluster::queue::{GainBasis, RunObstacle};
 use protocol::api::runs::RunReport;
 
 use super::RunConditions;
+use super::calls::{CallMeter, CallsByFamily};
 use super::coverage::CoverageMeter;
 
 /// The observations of one run so far.
@@ -29,6 +30,7 @@ pub(crate) struct RunMeter {
     /// For each obstacle, the seconds for which it has applied, and its latest example.
     obstacles: BTreeMap<RunObstacle, (f64, Option<String>)>,
     pub(super) coverage: CoverageMeter,
+    pub(super) calls: CallMeter,
 }
 
 /// The state of a run at one instant.
@@ -43,6 +45,7 @@ pub(super) struct Sample {
     pub(super) obstacle: Option<(RunObstacle, Option<String>)>,
     /// For each family that is away with recovery on, the age of its point if it is covered.
     pub(super) point_ages_ms: Vec<Option<u64>>,
+    pub(super) calls: CallsByFamily,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -104,6 +107,7 @@ impl RunMeter {
         self.call_wait_s += interval_s * sample.call_wait;
         self.home_cpu.update(sample.cpu_ms_by_tree);
         sample.point_ages_ms.into_iter().for_each(|age| self.coverage.add_sample(age));
+        self.calls.add_sample(sample.calls);
         if let Some((obstacle, example)) = sample.obstacle {
             let entry = self.obstacles.entry(obstacle).or_default();
             *entry = (entry.0 + interval_s, example);

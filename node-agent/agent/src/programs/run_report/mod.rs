@@ -23,6 +23,7 @@ use crate::programs::runs::Runs;
 use meter::RunMeter;
 use sample::{Readings, Sampler};
 
+mod calls;
 mod coverage;
 pub(crate) mod guest_times;
 mod meter;
@@ -193,10 +194,11 @@ impl ProcessRegistry {
         let ObservedRun { first_pid, mut meter, .. } =
             self.observed_runs.0.remove(&ended.mark).ok_or_else(not_observed)?;
         meter.set_conditions(conditions);
+        let calls = std::mem::take(&mut meter.calls).finish();
         let (report, detail) = meter.finish(ended.run_ms, ended.reaped_cpu_ms);
         let subject = self.event_subject(first_pid, EventKind::RunEnded(report)).with_user(Some(ended.uid));
         let text = format!("process {first_pid} {}", report.summary());
-        Ok((Response::RunReport { report, detail }, (EventLevel::Info, subject, text)))
+        Ok((Response::RunReport { report, detail, calls }, (EventLevel::Info, subject, text)))
     }
 }
 

@@ -7,10 +7,12 @@ use cluster::State as ClusterState;
 use machine::procfs::{self, Process};
 use machine::reason::Reason;
 use policy::balance::role::Role;
+use protocol::api::runs::ForwardedCalls;
 use protocol::control::RecoveryStatus;
 use transport::ProcessId;
 
 use super::RunConditions;
+use super::calls::CallsByFamily;
 use super::meter::Sample;
 use super::obstacle::{BusyProcess, RunLoad};
 use crate::peers::Peers;
@@ -71,12 +73,20 @@ impl Sampler<'_> {
             call_wait,
             obstacle: load.obstacle(self.conditions),
             point_ages_ms: self.point_ages_ms(readings),
+            calls: self.calls(readings),
         }
     }
 
     fn families_away(&self, readings: &Readings<'_>) -> BTreeMap<ProcessId, &Family> {
         let families = readings.keys().filter_map(|pid| self.programs.families.by_home_pid(*pid));
         families.map(|family| (family.status.process, family)).collect()
+    }
+
+    fn calls(&self, readings: &Readings<'_>) -> CallsByFamily {
+        let of_family = |(process, Family { status, .. }): (ProcessId, &Family)| {
+            ((process, status.pid), ForwardedCalls::new(status.calls, &status.frequent_calls))
+        };
+        self.families_away(readings).into_iter().map(of_family).collect()
     }
 
     fn point_ages_ms(&self, readings: &Readings<'_>) -> Vec<Option<u64>> {
