@@ -56,7 +56,7 @@ pub use code::MissingCode;
 pub use doubts::GuessedFiles;
 pub use files::{FileState, GrownOutput};
 pub(crate) use journal_file::JOURNAL_PREFIX;
-pub use rollback::{FileId, Rollback};
+pub use rollback::{OpenGuard, Rollback};
 pub use temporary::{DeletedFiles, create_temporary_files};
 pub(crate) use temporary::{
     EarlierRestores, earlier_restores, keep_from_cleaners, may_be_cleaned, undo_reboot,

@@ -14,7 +14,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use checkpoint::caller::Mounts;
 use checkpoint::file::CheckpointFile;
 use checkpoint::restore::{
-    DeletedFiles, FileId, GrownOutput, GuessedFiles, MissingCode, RestoreError, Restorer, Rollback,
+    DeletedFiles, GrownOutput, GuessedFiles, MissingCode, OpenGuard, RestoreError, Restorer, Rollback,
     create_temporary_files,
 };
 use checkpoint::{link, skeleton};
@@ -22,7 +22,6 @@ use cluster::queue::{AttemptEnd, JobOwner};
 use itertools::Itertools;
 use machine::exit::error_chain;
 use machine::mark::RunMark;
-use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
 use machine::sys::namespaces::{fork_child, wait_child};
 use machine::sys::{confine, fds, inherited, spawn};
@@ -69,7 +68,8 @@ impl RestoreFailure {
         RestoreFailure { reason: reason.into(), guesses_receipt: None }
     }
 
-    fn of(error: &RestoreError, guessed: GuessedFiles<'_>) -> RestoreFailure {
+    /// `kept` says where a rollback has put what it has taken out before the error.
+    fn of(error: &RestoreError, guessed: GuessedFiles<'_>, kept: Option<&str>) -> RestoreFailure {
         // The queue may cut off the end.
         let (reason, guesses_receipt) = match error {
             RestoreError::GuessedFiles { receipt, .. } => (
@@ -87,6 +87,7 @@ impl RestoreFailure {
             ),
             _ => (error_chain(error), None),
         };
+        let reason = kept.into_iter().chain([&*reason]).join("; ");
         RestoreFailure { reason: shorten_reason(&reason), guesses_receipt }
     }
 }
@@ -98,8 +99,6 @@ enum Report {
     Done(Option<String>),
     Late(String),
     Failed(RestoreFailure),
-    /// Asks whether another process can write to an output. The reply is one byte, which is 0 if none can.
-    FindWriter(FileId),
 }
 
 impl Report {
@@ -110,29 +109,18 @@ impl Report {
             None,
         )?)
     }
-}
 
-/// The parent's view of the process that reads the checkpoint.
-struct RestorerProcess {
-    link: Link,
-    pid: LocalPid,
-}
-
-impl RestorerProcess {
-    /// Answers its questions until it reports an outcome. Returns the warning that comes with a success, if any.
-    async fn outcome(&self) -> Result<Option<String>, ResumeError> {
-        while let Some(message) = self.link.receive_from_user().await {
-            match stored::decode(&message) {
-                Ok(Report::Done(warning)) => return Ok(warning),
-                Ok(Report::Late(path)) => return Err(ResumeError::Late(path)),
-                Ok(Report::Failed(failure)) => return Err(ResumeError::Failed(failure)),
-                Ok(Report::FindWriter(file)) => {
-                    _ = self.link.send(&[file.has_writer(self.pid.get()).into()], None);
-                }
-                Err(_) => break,
+    /// Returns the warning that comes with a success, if any.
+    async fn receive(restorer: &Link) -> Result<Option<String>, ResumeError> {
+        let report = restorer.receive_from_user().await.and_then(|message| stored::decode(&message).ok());
+        match report {
+            Some(Report::Done(warning)) => Ok(warning),
+            Some(Report::Late(path)) => Err(ResumeError::Late(path)),
+            Some(Report::Failed(failure)) => Err(ResumeError::Failed(failure)),
+            None => {
+                Err(ResumeError::Failed(RestoreFailure::new("the process that restores it has been killed")))
             }
         }
-        Err(ResumeError::Failed(RestoreFailure::new("the process that restores it has been killed")))
     }
 }
 
@@ -190,9 +178,9 @@ impl Resumption<'_> {
         let writers = OutputWriter::continuing_pair(output_dir)?;
         self.record.write_started(self.lock, &program.started)?;
         self.record.clear_suspended(self.lock).map_err(|error| lost(&error.to_string()))?;
-        restorer.link.send(RUN_MESSAGE, None).map_err(|errno| lost(&errno.to_string()))?;
+        restorer.send(RUN_MESSAGE, None).map_err(|errno| lost(&errno.to_string()))?;
         tokio::select! {
-            reply = restorer.outcome() => match reply {
+            reply = Report::receive(&restorer) => match reply {
                 Ok(_) => Ok((program, writers)),
                 Err(ResumeError::Failed(failure)) => Err(lost(&failure.reason)),
                 Err(_) => Err(lost("its restorer has sent an invalid report")),
@@ -219,8 +207,8 @@ impl Resumption<'_> {
         ResumeError::Interrupted
     }
 
-    /// Returns the complete tree, which is still stopped, and its restorer.
-    async fn restore(&self) -> Result<(RestorerProcess, RunningProgram), ResumeError> {
+    /// Returns the complete tree, which is still stopped, and the link to its restorer.
+    async fn restore(&self) -> Result<(Link, RunningProgram), ResumeError> {
         if self.record.is_stored_script_used()? {
             // A reboot has emptied the run directory.
             AttemptScript::of(self.launch).map_or(Ok(()), |script| script.write_copy())?;
@@ -230,9 +218,7 @@ impl Resumption<'_> {
         let ((out, out_end), (err, err_end)) = (pipe_owned_by(owner)?, pipe_owned_by(owner)?);
         let (to_builder, to_restorer) = link::Link::pair()?;
         let (builder, builder_pid) = self.fork(vec![to_restorer.as_fd().as_raw_fd()], |parent| {
-            let JobOwner { uid, gid, groups, .. } = owner.clone();
-            let program =
-                skeleton::build(&to_restorer, &Credentials { uid, gid, groups }, &Mounts::current()?);
+            let program = skeleton::build(&to_restorer, &self.credentials(), &Mounts::current()?);
             Ok(fds::send(parent.as_fd(), &program.map_or(0, |pid| pid.get()).to_ne_bytes(), None)?)
         })?;
         let mut kept = vec![
@@ -256,16 +242,15 @@ impl Resumption<'_> {
             is_outdated: self.record.has_mark(Mark::Outdated) && self.rollback.is_none(),
         };
         let waits_for_files = self.is_patient && BootPatience::current(&self.launch.wardens).is_some();
-        let (link, pid) = self.fork(kept, move |parent| {
+        let (restorer, _) = self.fork(kept, move |parent| {
+            let (outputs, mut kept) = ([out_end, err_end], None);
             let restored =
-                self.run_restorer((saved, waits_for_files), &to_builder, [out_end, err_end], parent);
-            restored
-                .unwrap_or_else(|error| Report::Failed(RestoreFailure::of(&error, self.guessed)))
-                .send(parent)
+                self.run_restorer((saved, waits_for_files), &to_builder, outputs, parent, &mut kept);
+            let failure = |error| Report::Failed(RestoreFailure::of(&error, self.guessed, kept.as_deref()));
+            restored.unwrap_or_else(failure).send(parent)
         })?;
         drop(to_restorer);
-        let restorer = RestorerProcess { link, pid };
-        let restore_warning = restorer.outcome().await?;
+        let restore_warning = Report::receive(&restorer).await?;
         let pid =
             builder.receive().await.and_then(|(bytes, _)| bytes.try_into().ok()).map(u32::from_ne_bytes);
         // Only then is the program this process's child.
@@ -283,17 +268,19 @@ impl Resumption<'_> {
         ))
     }
 
-    /// Runs in the restorer, and returns its last report.
+    /// Runs in the restorer, and returns its last report. `kept` gets a warning if outputs have lost their later content.
     fn run_restorer(
         &self,
         (saved, waits_for_files): (SavedFiles, bool),
         builder: &link::Link,
         [out, err]: [OwnedFd; 2],
         parent: &OwnedFd,
+        kept: &mut Option<String>,
     ) -> Result<Report, RestoreError> {
         let owner = &self.launch.owner;
         // This reads the process's own memory through `/proc`, which only root can.
         let _ = migration::vdso::Image::local();
+        let guard = self.rollback.map(|_| OpenGuard::start(&self.credentials())).transpose()?;
         confine::become_user(owner.uid, owner.gid, &owner.groups)
             .and_then(|()| confine::set_not_dumpable())
             .map_err(io::Error::from)?;
@@ -303,13 +290,20 @@ impl Resumption<'_> {
         if waits_for_files && let Some(path) = checkpoint.description.first_missing_path() {
             return Ok(Report::Late(shorten_reason(&path.to_string_lossy())));
         }
-        let cut_off = self.roll_back(&mut checkpoint, parent)?;
+        if let Some(rollback) = self.rollback.zip(guard) {
+            // Every user can read a warning, so it names no file.
+            self.roll_back(&mut checkpoint, rollback, |suffix| {
+                *kept = Some(format!(
+                    "its outputs have gone back, and their later content is in files that end with .{suffix}"
+                ));
+            })?;
+        }
         let deleted = if self.rollback.is_some() { DeletedFiles::Named } else { DeletedFiles::Needed };
         let restorer = Restorer::new(&checkpoint, GrownOutput::KeepAppended, (deleted, self.guessed))?;
         let restored = restorer.restore(builder, [null.as_fd(), out.as_fd(), err.as_fd()], |_| {})?;
         let mark = procfs::parent_and_start(restored.program)
             .map(|(_, ticks)| RunMark::new(restored.program.get(), ticks));
-        let warning = restored.warning().into_iter().chain(cut_off).join("; ");
+        let warning = restored.warning().into_iter().chain(kept.clone()).join("; ");
         Report::Done((!warning.is_empty()).then(|| shorten_reason(&warning))).send(parent)?;
         let mut message = [0; RUN_MESSAGE.len()];
         fds::receive(parent.as_fd(), &mut message).map_err(io::Error::from)?;
@@ -319,32 +313,28 @@ impl Resumption<'_> {
         restored.resume(mark).map(|()| Report::Done(None))
     }
 
-    /// Takes the outputs back after a loss. Returns a warning that says where their later content is.
+    /// Takes the outputs back after a loss.
     fn roll_back(
         &self,
         checkpoint: &mut CheckpointFile,
-        parent: &OwnedFd,
-    ) -> Result<Option<String>, RestoreError> {
-        let Some(pending) = self.rollback else { return Ok(None) };
+        (pending, guard): (&PendingRollback, OpenGuard),
+        on_kept: impl FnOnce(&str),
+    ) -> Result<(), RestoreError> {
         let rollback = Rollback {
             is_shared: &|path| is_shared_by_tasks(self.launch, path),
             is_private: &|path| {
                 TaskDirectory::of(self.launch).is_some_and(|directory| directory.contains(path))
             },
-            has_writer: &|file| {
-                let mut reply = [1];
-                let _ =
-                    Report::FindWriter(file).send(parent).map(|()| fds::receive(parent.as_fd(), &mut reply));
-                reply != [0]
-            },
+            guard,
             ended_at: UNIX_EPOCH + Duration::from_millis(pending.gone_unix_ms),
             is_agreed: self.guessed == GuessedFiles::OmitReported(SHARED_OUTPUTS_RECEIPT),
         };
-        // Every user can read a warning, so it names no file.
-        let describe = |suffix| {
-            format!("its outputs have gone back, and their later content is in files that end with .{suffix}")
-        };
-        Ok(rollback.apply(checkpoint)?.map(describe))
+        rollback.apply(checkpoint, on_kept)
+    }
+
+    fn credentials(&self) -> Credentials {
+        let JobOwner { uid, gid, groups, .. } = self.launch.owner.clone();
+        Credentials { uid, gid, groups }
     }
 
     /// Runs `work` in a child that has the job's limits, the descriptors `kept`, and a socket to this process.
@@ -352,7 +342,7 @@ impl Resumption<'_> {
         &self,
         mut kept: Vec<RawFd>,
         work: impl FnOnce(&OwnedFd) -> io::Result<()>,
-    ) -> io::Result<(Link, LocalPid)> {
+    ) -> io::Result<(Link, machine::pid::LocalPid)> {
         let (socket, childs_end) = fds::socket_pair()?;
         kept.extend([0, 1, 2, childs_end.as_raw_fd()]);
         let child = || {

@@ -3,6 +3,7 @@
 //! Nothing records who has written to a file since then. So whatever is taken out of one is kept in a file beside it.
 
 mod exclusion;
+mod guard;
 mod writers;
 
 use std::cell::Cell;
@@ -19,7 +20,8 @@ use itertools::Itertools;
 use machine::user_files::{self, PathFd};
 use rustix::fs::{Mode, OFlags};
 
-pub use self::writers::FileId;
+use self::exclusion::Resize;
+pub use self::guard::OpenGuard;
 use super::files::{FileState, file_error};
 use super::{RestoreError, fill, locks};
 use crate::content::{Store, Stores};
@@ -27,7 +29,7 @@ use crate::description::{
     AreaOwner, Description, FileKind, Fingerprint, Object, OpenFile, SavedFile, Writes,
 };
 use crate::file::CheckpointFile;
-use crate::ownership::is_own;
+use crate::ownership::{group_of, is_own, set_group_and_mode};
 
 /// A request to take a tree's outputs back.
 #[derive(derive_more::Debug)]
@@ -38,9 +40,8 @@ pub struct Rollback<'a> {
     /// Returns whether an output is in the tree's own directory, where the tree could mistake a kept file for its work.
     #[debug(skip)]
     pub is_private: &'a dyn Fn(&Path) -> bool,
-    /// Returns [whether another process can write](FileId::has_writer) to a file, which only root can find out.
-    #[debug(skip)]
-    pub has_writer: &'a dyn Fn(FileId) -> bool,
+    /// Keeps other programs away from the outputs.
+    pub guard: OpenGuard,
     /// A time after which the tree has not written.
     pub ended_at: SystemTime,
     /// Whether the user has agreed to take back the outputs that may hold another program's work.
@@ -66,23 +67,21 @@ struct Changes<'a> {
 }
 
 impl Rollback<'_> {
-    /// Changes the outputs that it can, and returns the extension of the files that have what it has taken out, if any.
+    /// Changes the outputs that it can. If it takes anything out, `on_kept` gets the extension of the files that have that,
+    /// also before an error.
     /// [`Restorer::new`](super::Restorer::new) reports the other outputs.
     ///
     /// # Errors
     /// Fails before any change if the checkpoint is damaged, or another program may have used an output. It can be repeated
     /// after any error.
-    pub fn apply(&self, checkpoint: &mut CheckpointFile) -> Result<Option<String>, RestoreError> {
+    pub fn apply(
+        &self,
+        checkpoint: &mut CheckpointFile,
+        on_kept: impl FnOnce(&str),
+    ) -> Result<(), RestoreError> {
         let tree = &checkpoint.description;
         if let Some(missing) = tree.directories().find(|directory| !directory.exists()) {
             return Err(file_error("enter", missing)(io::ErrorKind::NotFound.into()));
-        }
-        for (index, SavedFile { path, .. }) in
-            tree.files.iter().enumerate().filter(|(_, file)| file.is_output())
-        {
-            let owner = tree.owners.get(path).map(|owner| owner.uid);
-            exclusion::recover_parked(path.as_path(), tree.inodes.get(index).copied(), owner)
-                .map_err(file_error("take back", path.as_path()))?;
         }
         let changes = self.find_changes(tree);
         let doubts = self.doubts(tree, &changes);
@@ -92,17 +91,27 @@ impl Rollback<'_> {
         locks::check_uncontested(tree)?;
         checkpoint.verify(|_| {})?;
         for path in changes.outputs.iter().map(|output| output.saved.path.as_path()) {
-            let found = PathFd::locate(path).ok().filter(|_| !path.is_symlink());
-            let refuse = |found| exclusion::refuse_writers(found, self.has_writer);
+            let found =
+                PathFd::locate(path).ok().filter(|found| found.metadata().is_file() && !path.is_symlink());
+            let refuse = |found| exclusion::check_unused(found, &self.guard);
             found.iter().try_for_each(refuse).map_err(file_error("take back", path))?;
         }
-        let extension = changes.take_back(checkpoint, self)?;
+        let extension = format!("cut-{}", machine::clock::unix_ms());
+        let outputs = changes.outputs.iter().map(|output| output.saved.path.as_path());
+        let changed = outputs.chain(changes.journals.iter().map(PathBuf::as_path));
+        let asides: HashMap<&Path, PathBuf> =
+            changed.map(|path| (path, aside_path(path, &extension))).collect();
+        let taken_back = changes.take_back(checkpoint, self, (&asides, &extension));
+        if asides.values().any(|aside| aside.symlink_metadata().is_ok()) {
+            on_kept(&extension);
+        }
+        taken_back?;
         // Such a file is opened whatever it has.
         changes
             .logs
             .into_iter()
             .for_each(|index| checkpoint.description.files[index].kind = FileKind::Special);
-        Ok(extension)
+        Ok(())
     }
 
     fn find_changes<'a>(&self, tree: &'a Description) -> Changes<'a> {
@@ -168,23 +177,19 @@ impl Rollback<'_> {
 }
 
 impl Changes<'_> {
-    /// Returns the extension of the files that have what it has taken out, if any.
+    /// `asides` has the name, with this extension, for the later content of each file.
     fn take_back(
         &self,
         checkpoint: &CheckpointFile,
-        Rollback { is_private, has_writer, .. }: &Rollback<'_>,
-    ) -> Result<Option<String>, RestoreError> {
+        Rollback { is_private, guard, .. }: &Rollback<'_>,
+        (asides, extension): (&HashMap<&Path, PathBuf>, &str),
+    ) -> Result<(), RestoreError> {
         let (tree, mut stores, mut opened) = (&checkpoint.description, Stores::default(), Vec::new());
-        let extension = format!("cut-{}", machine::clock::unix_ms());
-        let outputs = self.outputs.iter().map(|output| output.saved.path.as_path());
-        let changed = outputs.chain(self.journals.iter().map(PathBuf::as_path));
-        let asides: HashMap<&Path, PathBuf> =
-            changed.map(|path| (path, aside_path(path, &extension))).collect();
         // A journal is useless without its database.
         for database in asides.keys().filter_map(|path| locks::database_of(path)).unique() {
             if !asides.contains_key(database) && !is_private(database) {
-                let aside = aside_path(database, &extension);
-                let copied = File::open(database).and_then(|file| copy_aside(file, &aside, PRIVATE_MODE));
+                let aside = aside_path(database, extension);
+                let copied = PathFd::locate(database).and_then(|found| copy_aside(&found, 0, &aside));
                 copied.map_err(file_error("create", &aside))?;
             }
         }
@@ -195,7 +200,7 @@ impl Changes<'_> {
         let cut = self.outputs.iter().try_for_each(|output| {
             let path = output.saved.path.as_path();
             let file = output
-                .cut(tree, &asides[path], !is_private(path), has_writer)
+                .cut(tree, &asides[path], !is_private(path), guard)
                 .map_err(file_error("take back", path))?;
             if !output.has_grown {
                 stores.insert(AreaOwner::File(output.index), Store::File(file.try_clone()?));
@@ -205,8 +210,7 @@ impl Changes<'_> {
         });
         // A failure must not leave an unchanged database without its journal, or the earlier outputs empty.
         for journal in self.journals.iter().filter(|_| cut.is_err()) {
-            if locks::database_of(journal).is_some_and(|database| !aside_path(database, &extension).exists())
-            {
+            if locks::database_of(journal).is_some_and(|database| !aside_path(database, extension).exists()) {
                 fs::rename(&asides[journal.as_path()], journal).map_err(file_error("rename", journal))?;
             }
         }
@@ -222,49 +226,40 @@ impl Changes<'_> {
             .iter()
             .filter(|(path, _)| is_private(path))
             .for_each(|(_, aside)| drop(fs::remove_file(aside)));
-        cut.map(|()| asides.values().any(|aside| aside.symlink_metadata().is_ok()).then_some(extension))
+        cut
     }
 }
 
 impl Output<'_> {
     /// Opens or creates the output with its saved size, once the file `aside` has what that removes, if it `keeps_rest`.
-    fn cut(
-        &self,
-        tree: &Description,
-        aside: &Path,
-        keeps_rest: bool,
-        has_writer: &dyn Fn(FileId) -> bool,
-    ) -> io::Result<File> {
+    fn cut(&self, tree: &Description, aside: &Path, keeps_rest: bool, guard: &OpenGuard) -> io::Result<File> {
         let (path, size) = (self.saved.path.as_path(), self.fingerprint.size);
         let mode = tree.owners.get(&self.saved.path).map_or(PRIVATE_MODE, |owner| owner.mode & 0o777);
         let is_only_output = |found: &Metadata| {
             found.is_file() && (found.nlink() == 1 || tree.inodes.get(self.index) == Some(&found.ino()))
         };
         let is_changed = Cell::new(false);
-        let resize = |file: &File| {
+        let cut_back = |resize: Resize<'_>| {
             is_changed.set(true);
             if !self.has_grown {
                 // The copy omits the file's holes.
-                file.set_len(0)?;
+                resize(0)?;
             }
-            file.set_len(size)
+            resize(size)
         };
         let create_sized = || create(path, mode).and_then(|file| file.set_len(size).map(|()| file));
         match path.symlink_metadata() {
             Ok(found) if self.has_grown || is_only_output(&found) => {
                 let found = tree.pin(path, true).map_err(|state| io::Error::other(state.describe(path)))?;
                 if keeps_rest {
-                    let mut rest = found.reopen(OFlags::RDONLY | OFlags::NONBLOCK)?;
-                    rest.seek(SeekFrom::Start(if self.has_grown { size } else { 0 }))?;
-                    copy_aside(rest, aside, mode).map_err(|error| {
+                    copy_aside(&found, if self.has_grown { size } else { 0 }, aside).map_err(|error| {
                         io::Error::other(format!(
                             "cannot keep its later content in {}: {error}",
                             aside.display()
                         ))
                     })?;
                 }
-                let newcomer = aside.with_added_extension("new");
-                exclusion::change_alone(&found, (path, &newcomer), has_writer, resize).inspect_err(|_| {
+                exclusion::change_alone(&found, guard, cut_back).inspect_err(|_| {
                     if !is_changed.get() {
                         let _ = fs::remove_file(aside);
                     }
@@ -315,10 +310,16 @@ fn aside_path(path: &Path, extension: &str) -> PathBuf {
     name.into()
 }
 
-fn copy_aside(mut content: File, aside: &Path, mode: u32) -> io::Result<()> {
-    let mut copy = create(aside, mode)?;
+/// Copies a file from `offset` on. Those who can read it can read the copy, which may have their work.
+fn copy_aside(found: &PathFd, offset: u64, aside: &Path) -> io::Result<()> {
+    let mut content = found.reopen(OFlags::RDONLY | OFlags::NONBLOCK)?;
+    content.seek(SeekFrom::Start(offset))?;
+    let mut copy = create(aside, PRIVATE_MODE)?;
+    let mode = found.metadata().mode() & 0o777;
     io::copy(&mut content, &mut copy)
-        .and_then(|_| copy.sync_all())
+        .and_then(|_| PathFd::open_trusted(&machine::procfs::fd_path(&copy)))
+        .and_then(|pinned| set_group_and_mode(&pinned, group_of(found), mode))
+        .and_then(|()| copy.sync_all())
         .inspect_err(|_| drop(fs::remove_file(aside)))
 }
 

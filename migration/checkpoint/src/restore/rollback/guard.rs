@@ -1,0 +1,197 @@
+//! A root process that keeps other programs on this machine from opening a file, where its user can take no lease.
+//!
+//! fanotify makes every `open` of the inode wait, by any name, until the group is closed. The user can neither stop this
+//! process nor get the group, so the others wait for [`HOLD_TIMEOUT_S`] at most.
+
+use std::fs::{File, Metadata};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+
+use machine::file_system::{Capability, FileSystem};
+use machine::pid::LocalPid;
+use machine::procfs;
+use machine::sys::namespaces::{fork_child, wait_child};
+use machine::sys::{fanotify, fds, lease, spawn};
+use machine::user_files::Credentials;
+use nix::unistd::alarm;
+use rustix::net::{Shutdown, shutdown};
+
+use super::writers::has_writer;
+
+/// The handle of that process, which ends when this is dropped.
+#[derive(Debug)]
+pub struct OpenGuard {
+    socket: OwnedFd,
+    pid: LocalPid,
+}
+
+/// Other programs cannot open a file while this exists.
+pub(super) struct Hold<'a>(&'a OpenGuard);
+
+impl OpenGuard {
+    /// Forks the process. The caller must still be root, and have one thread.
+    ///
+    /// # Errors
+    /// Fails if no process can be created.
+    pub fn start(user: &Credentials) -> io::Result<OpenGuard> {
+        let (socket, childs_end) = fds::socket_pair()?;
+        let client = std::process::id();
+        let child = || {
+            spawn::close_fds_except(&[0, 1, 2, childs_end.as_raw_fd()])?;
+            serve(childs_end.as_fd(), user, client)
+        };
+        let pid = fork_child(|| i32::from(child().is_err())).map_err(io::Error::other)?;
+        Ok(OpenGuard { socket, pid })
+    }
+
+    /// Makes all opens of a file wait, including the caller's. Fails if another program has it open for writing already.
+    /// A local file must be open only for reading.
+    pub(super) fn hold(&self, file: &File) -> io::Result<Hold<'_>> {
+        let reply = self.request(Some(file.as_fd()))?;
+        let hold = Hold(self);
+        if reply == OK { Ok(hold) } else { Err(io::Error::other(String::from_utf8_lossy(&reply))) }
+    }
+
+    fn request(&self, file: Option<BorrowedFd<'_>>) -> io::Result<Vec<u8>> {
+        let mut reply = [0; REPLY_BYTES_MAX];
+        let sent = fds::send(self.socket.as_fd(), OK, file);
+        match sent.and_then(|()| fds::receive(self.socket.as_fd(), &mut reply)) {
+            Ok((length @ 1.., _)) => Ok(reply[..length].to_vec()),
+            _ => Err(io::Error::other("the search for programs that write to it has not finished")),
+        }
+    }
+}
+
+impl Drop for Hold<'_> {
+    fn drop(&mut self) {
+        // A process that does not reply has ended, and so holds nothing.
+        let _ = self.0.request(None);
+    }
+}
+
+impl Drop for OpenGuard {
+    fn drop(&mut self) {
+        let _ = shutdown(&self.socket, Shutdown::Both);
+        let _ = wait_child(self.pid);
+    }
+}
+
+/// Holds the file of each request until the next request.
+fn serve(socket: BorrowedFd<'_>, user: &Credentials, client: u32) -> io::Result<()> {
+    let mut group = None;
+    while let (1.., file) = fds::receive(socket, &mut [0; OK.len()])? {
+        drop(group.take());
+        let _ = if file.is_some() { alarm::set(HOLD_TIMEOUT_S) } else { alarm::cancel() };
+        let reply = match file.map(|file| block_opens(&file.into(), user, client)).transpose() {
+            Ok(blocking) => {
+                group = blocking;
+                OK.to_vec()
+            }
+            Err(error) => error.to_string().into_bytes(),
+        };
+        fds::send(socket, &reply, None)?;
+    }
+    Ok(())
+}
+
+fn block_opens(file: &File, user: &Credentials, client: u32) -> io::Result<OwnedFd> {
+    // A file server may refuse root.
+    let mark = |group: OwnedFd| {
+        user.run_as(|| Ok(fanotify::block_opens(group.as_fd(), file.as_fd())?)).map(|()| group)
+    };
+    let group = fanotify::create_group().map_err(io::Error::from).and_then(mark).map_err(|error| {
+        io::Error::other(format!("cannot keep other programs from opening it: fanotify: {error}"))
+    })?;
+    let metadata = user.run_as(|| file.metadata())?;
+    let is_candidate =
+        |pid| ![client, std::process::id()].contains(&pid) && may_write(pid, &metadata, user.uid);
+    let is_local = user.run_as(|| Ok(FileSystem::of_file(file)))?.has(Capability::LocalDirectories);
+    // A lease also shows the writers that are still in `open`, or in another PID namespace.
+    let by_lease = is_local.then(|| lease::has_writers(file.as_fd()).ok()).flatten();
+    if by_lease.unwrap_or_else(|| has_writer(&metadata, is_candidate)) {
+        return Err(io::Error::other("another program has it open for writing"));
+    }
+    Ok(group)
+}
+
+/// Returns false for a process of a user who cannot write the file. Such a user must not be able to slow down the search.
+fn may_write(pid: u32, file: &Metadata, uid: u32) -> bool {
+    let is_private = file.uid() == uid && file.mode() & (libc::S_IWGRP | libc::S_IWOTH) == 0;
+    !is_private
+        || procfs::process(pid).is_some_and(|process| process.uids.iter().any(|id| [0, uid].contains(id)))
+}
+
+const OK: &[u8] = b"ok";
+const REPLY_BYTES_MAX: usize = 256;
+
+/// The process dies after this time, as the kernel breaks a lease.
+const HOLD_TIMEOUT_S: u32 = 45;
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::mem::ManuallyDrop;
+    use std::path::Path;
+    use std::process::Command;
+
+    use machine::user_files::PathFd;
+    use nix::fcntl::{FcntlArg, fcntl};
+    use rustix::fs::{FlockOperation, flock};
+
+    use super::super::exclusion::change_alone;
+    use super::*;
+    use crate::description::Lock;
+
+    /// Truncates a file while a second program appends to it by another name. Returns the error, and the content.
+    fn cut(guard: &OpenGuard, other: impl FnOnce(&Path) -> Option<File>) -> (String, String) {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, link) = (dir.path().join("out"), dir.path().join("link"));
+        fs::write(&path, "kept later").and_then(|()| fs::hard_link(&path, &link)).unwrap();
+        let (found, _other, mut appender) = (PathFd::locate(&path).unwrap(), other(&path), None);
+        let changed = change_alone(&found, guard, |resize| {
+            let child = Command::new("sh").args(["-c", "printf ' other' >>$0"]).arg(&link).spawn()?;
+            let pid = LocalPid::new(appender.insert(child).id());
+            let is_append = |call: procfs::BlockedCall| {
+                call.nr.cast_signed() == libc::SYS_openat && call.args[2] & libc::O_APPEND as u64 != 0
+            };
+            while !procfs::BlockedCall::read(pid, pid).is_some_and(is_append) && !procfs::has_exited(pid) {
+                std::thread::yield_now();
+            }
+            resize(4)
+        });
+        if let Some(mut child) = appender {
+            assert!(child.wait().unwrap().success());
+        }
+        (changed.err().map(|error| error.to_string()).unwrap_or_default(), fs::read_to_string(path).unwrap())
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn no_write_of_another_program_is_cut_off() {
+        // A test has threads, and so cannot fork.
+        let ((socket, served), own) = (fds::socket_pair().unwrap(), std::process::id());
+        std::thread::spawn(move || {
+            serve(served.as_fd(), &Credentials { uid: 0, gid: 0, groups: Vec::new() }, own)
+        });
+        let guard = ManuallyDrop::new(OpenGuard { socket, pid: LocalPid::new(own) });
+        assert_eq!(cut(&guard, |_| None), (String::new(), "kept other".into()));
+        assert_eq!(cut(&guard, |path| File::open(path).ok()), (String::new(), "kept other".into()));
+
+        let assert_refused = |other: fn(&Path) -> Option<File>, reason: &str, expected: &str| {
+            let (error, content) = cut(&guard, other);
+            assert!(error.contains(reason) && content == expected, "{error}: {content}");
+        };
+        assert_refused(|path| File::options().append(true).open(path).ok(), "open for writing", "kept later");
+        assert_refused(|path| fs::write(path, "rewritten").err().and(None), "is writing", "rewritten");
+        let with_flock = |path: &Path| {
+            File::open(path).ok().filter(|file| flock(file, FlockOperation::LockShared).is_ok())
+        };
+        assert_refused(with_flock, "has locked", "kept later");
+        let with_range_lock = |path: &Path| {
+            let range = Lock { is_exclusive: false, ..Lock::WHOLE_FILE }.range();
+            File::open(path).ok().filter(|file| fcntl(file, FcntlArg::F_OFD_SETLK(&range)).is_ok())
+        };
+        assert_refused(with_range_lock, "has locked", "kept later");
+    }
+}
