@@ -12,9 +12,10 @@ if name == "journal":
     with database:
         database.executemany("insert into rows values (0, ?)", [[bytes(500)]] * 2000)
 else:
-    modes = {"foreign": "r+b", "common": "ab", "rotated": "ab"}
+    modes = {"foreign": "r+b", "common": "ab", "rotated": "ab", "large": "r+b"}
     output = open(name, modes.get(name, "wb"), buffering=0)  # noqa: SIM115
     if name not in ("foreign", "common"):
+        output.seek(0, os.SEEK_END)
         output.write(b"early\n")
 while not os.path.exists("go"):
     time.sleep(0.1)
@@ -39,7 +40,7 @@ elif name == "rotated":
     os.rename(name, "rotated.1")
     with open(name, "w") as log:
         log.write("new\n")
-elif name == "mount/late":
+elif name in ("mount/late", "large"):
     output.write(b"later\n")
 with open("done", "a") as done:
     print(name, file=done)

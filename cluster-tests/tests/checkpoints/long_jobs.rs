@@ -190,8 +190,12 @@ pub(super) fn with_changed_outputs() {
     let shell = Shell::on_disk(&lab, "outputs");
     shell.write("outputs.py", include_str!("../../programs/checkpoints/outputs.py"));
     shell.run("mkdir -m 777 mount");
-    run_as(User::Colleague, &shell, "umask 0; echo first >foreign; echo first >common");
-    let cases = ["journal", "foreign", "common", "link", "rotated", "mount/late", "rewritten"];
+    run_as(
+        User::Colleague,
+        &shell,
+        "umask 0; echo first >foreign; echo first >common; truncate -s 65M large",
+    );
+    let cases = ["journal", "foreign", "common", "link", "rotated", "mount/late", "rewritten", "large"];
     let ids = cases
         .map(|case| shell.submit(&format!("--cpus 0 --checkpoint-every 1h -- python3 outputs.py {case}")));
     for id in &ids {
@@ -207,12 +211,13 @@ pub(super) fn with_changed_outputs() {
         lab.node(1).run(&["sh", "-ec", script]).unwrap();
     });
     let shell = Shell::on_disk(&lab, "outputs");
-    let [journal, foreign, _, _, rotated, late, rewritten] = &ids;
+    let [journal, foreign, _, _, rotated, late, rewritten, large] = &ids;
     wait_for_note(&lab, late, "mount/late");
     lab.node(1).run(&["mv", "-T", "/var/lib/outputs/unmounted", "/var/lib/outputs/mount"]).unwrap();
     for (id, reason) in [
         (journal, "is a database"),
         (foreign, "another user"),
+        (large, "another user"),
         (rotated, "rotated"),
         (rewritten, "since the job was lost"),
     ] {
@@ -227,13 +232,14 @@ pub(super) fn with_changed_outputs() {
     assert_eq!(shell.read("foreign"), "first\nsecond\n");
     drop(writer);
     // The lab gives a file another inode at each boot, which holds the database's job again.
-    for id in [journal, foreign, rotated, rewritten] {
+    for id in [journal, foreign, large, rotated, rewritten] {
         wait_until(&lab, "the consent", || attempt(&shell, &format!("homing resume {id}")).code == 0);
     }
     shell.write("go", "");
-    assert_eq!(ids.each_ref().map(|id| shell.wait(id)), [0; 7], "{}", shell.run("homing events"));
+    assert_eq!(ids.each_ref().map(|id| shell.wait(id)), [0; 8], "{}", shell.run("homing events"));
     assert_eq!(shell.run(&format!("homing logs {journal}")), "[(0, 2000)]");
     assert_eq!(shell.run("sh -c 'cat foreign.cut-* rewritten.cut-*'"), "first\nsecond\nrerun");
+    assert_eq!(shell.run("sh -c 'tail -c +68157441 large; cat large.cut-*'"), "early\nend\nlater");
     let query =
         "import sqlite3, sys; print(*sqlite3.connect(sys.argv[1]).execute('select sum(version) from rows'))";
     assert_eq!(shell.run(&format!("python3 -c \"{query}\" journal.cut-*[0-9]")), "(2000,)");

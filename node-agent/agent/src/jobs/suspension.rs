@@ -70,7 +70,8 @@ impl Jobs {
             SuspensionReport::Held(reason) => ("could not be resumed, and is held".into(), reason),
             SuspensionReport::RolledBack(PendingRollback { reason, saved_unix_ms, .. }) => {
                 let age_s = unix_ms().saturating_sub(saved_unix_ms) / 1000;
-                (format!("was lost, and goes back to its checkpoint of {age_s} s ago"), reason)
+                let kept = "which keeps the later content of open files in NAME.cut-*";
+                (format!("was lost, and goes back to its checkpoint of {age_s} s ago, {kept}"), reason)
             }
             SuspensionReport::NotSaved(reason) => {
                 ("could not get its periodic checkpoint, and keeps running".into(), reason)

@@ -27,6 +27,7 @@ use machine::sys::namespaces::{fork_child, wait_child};
 use machine::sys::{confine, fds, inherited, spawn};
 use machine::user_files::Credentials;
 use migration::arrive::cgroups::TaskCgroup;
+use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use transport::wire::stored::{self, StorageFormat};
@@ -284,6 +285,8 @@ impl Resumption<'_> {
         confine::become_user(owner.uid, owner.gid, &owner.groups)
             .and_then(|()| confine::set_not_dumpable())
             .map_err(io::Error::from)?;
+        // It must not go on changing the outputs of a job that has been given up. A change of IDs clears this signal.
+        rustix::process::set_parent_process_death_signal(Some(Signal::KILL)).map_err(io::Error::from)?;
         let missing = if waits_for_files { MissingCode::Refuse } else { MissingCode::Replace };
         let (mut checkpoint, null) = (saved.read(missing)?, File::open("/dev/null")?);
         // A rollback would create a missing output again, below a mount that is yet to come.

@@ -3,63 +3,82 @@
 use std::fs::{File, Metadata};
 use std::io;
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 
 use machine::file_system::{Capability, FileSystem};
 use machine::sys::lease;
 use machine::user_files::PathFd;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
-use nix::unistd::truncate;
+use nix::unistd::alarm;
 use rustix::fs::{FlockOperation, OFlags, flock};
 
-use super::OpenGuard;
+use super::guard::{HOLD_TIMEOUT_S, Hold, OpenGuard};
 use crate::description::Lock;
 
-/// Sets the size of a file.
-pub(super) type Resize<'a> = &'a dyn Fn(u64) -> io::Result<()>;
-
-/// Lets `change` resize the file `found`, which must be as it was when it was found. Returns it, open for writing.
+/// Lets `change` work on the file `found`, which must be as it was when it was found. Returns it, open for writing and locked.
+/// `change` must call its second argument whenever it makes progress.
 ///
-/// A write lease makes openers wait. There is none for a file that has a reader, like `tail -f`, that is on a server, or that is
-/// another user's, so the guard does that then. Only a lock reaches the other clients of a file server. Without locks, their
-/// writes and the program's own can overwrite each other anyway.
+/// Only a lock reaches the other clients of a file server. Without locks, their writes and the program's own can overwrite
+/// each other anyway.
 pub(super) fn change_alone(
     found: &PathFd,
     guard: &OpenGuard,
-    change: impl FnOnce(Resize<'_>) -> io::Result<()>,
+    change: impl FnOnce(&File, &dyn Fn()) -> io::Result<()>,
 ) -> io::Result<File> {
-    let open = |access| found.reopen(access | OFlags::NONBLOCK);
-    let change_if_same = |file: &File, resize: Resize<'_>| {
-        let version = |file: &Metadata| (file.len(), file.modified().ok());
-        if version(&file.metadata()?) != version(found.metadata()) {
-            return Err(io::Error::other("another program is writing to it"));
-        }
-        change(resize)
-    };
-    let (file, system) = (open(OFlags::WRONLY)?, FileSystem::of_file(found));
-    if !system.has(Capability::LocalDirectories) {
-        let _hold = guard.hold(&file)?;
-        lock(&file, system)?;
-        return change_if_same(&file, &|size| file.set_len(size)).map(|()| file);
+    let (open, system) = (|access| found.reopen(access | OFlags::NONBLOCK), FileSystem::of_file(found));
+    let is_local = system.has(Capability::LocalDirectories);
+    // FUSE can have an inode for each name.
+    if !is_local && !system.is_network() && found.metadata().nlink() > 1 {
+        return Err(io::Error::other("other programs could write to it by its other names; remove those"));
     }
-    if lease::take_write_lease(file.as_fd()).is_ok() {
-        change_if_same(&file, &|size| file.set_len(size))?;
-        lease::release(file.as_fd());
-        return Ok(file);
+    let _deadline = Deadline::start();
+    let hold = guard.hold(&open(OFlags::RDONLY)?)?;
+    let file = open(OFlags::WRONLY)?;
+    let is_leased = hold.is_none() && is_local && lease::take_write_lease(file.as_fd()).is_ok();
+    if hold.is_none() && !is_leased {
+        return Err(io::Error::other(
+            "without fanotify, it must be a local file of yours that no program has open",
+        ));
     }
     lock(&file, system)?;
-    // The kernel tells the guard only whether there is any writer, so this process must be none.
-    drop(file);
-    let file = open(OFlags::RDONLY)?;
-    let hold = guard.hold(&file)?;
-    change_if_same(&file, &|size| Ok(truncate(&found.proc_fd_path(), size.cast_signed())?))?;
-    drop(hold);
-    open(OFlags::WRONLY)
+    let version = |file: &Metadata| (file.len(), file.modified().ok());
+    if version(&file.metadata()?) != version(found.metadata()) {
+        return Err(io::Error::other("another program is writing to it"));
+    }
+    change(&file, &|| {
+        // The kernel does not extend a lease.
+        if hold.as_ref().is_some_and(Hold::renew) {
+            alarm::set(DEADLINE_S);
+        }
+    })?;
+    if is_leased {
+        lease::release(file.as_fd());
+    }
+    Ok(file)
 }
+
+/// Kills this process rather than let it change a file after the other programs have stopped waiting.
+struct Deadline;
+
+impl Deadline {
+    fn start() -> Deadline {
+        alarm::set(DEADLINE_S);
+        Deadline
+    }
+}
+
+impl Drop for Deadline {
+    fn drop(&mut self) {
+        alarm::cancel();
+    }
+}
+
+const DEADLINE_S: u32 = HOLD_TIMEOUT_S - 5;
 
 /// Fails if [`change_alone`] would fail now.
 pub(super) fn check_unused(found: &PathFd, guard: &OpenGuard) -> io::Result<()> {
-    change_alone(found, guard, |_| Ok(())).map(drop)
+    change_alone(found, guard, |_, _| Ok(())).map(drop)
 }
 
 /// Takes both kinds of locks, as far as the file system has them. They last until the file is closed.

@@ -1,7 +1,8 @@
-//! A root process that keeps other programs on this machine from opening a file, where its user can take no lease.
+//! A root process that keeps other programs on this machine from opening a file, which a lease cannot do for one that has a
+//! reader, is on a server or is another user's.
 //!
 //! fanotify makes every `open` of the inode wait, by any name, until the group is closed. The user can neither stop this
-//! process nor get the group, so the others wait for [`HOLD_TIMEOUT_S`] at most.
+//! process nor get the group, so the others wait for [`HOLD_TIMEOUT_S`] at most if the client makes no progress.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -15,6 +16,8 @@ use machine::sys::namespaces::{fork_child, wait_child};
 use machine::sys::{fanotify, fds, lease, spawn};
 use machine::user_files::Credentials;
 use nix::unistd::alarm;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::retry_on_intr;
 use rustix::net::{Shutdown, shutdown};
 
 use super::writers::has_writer;
@@ -45,28 +48,39 @@ impl OpenGuard {
         Ok(OpenGuard { socket, pid })
     }
 
-    /// Makes all opens of a file wait, including the caller's. Fails if another program has it open for writing already.
-    /// A local file must be open only for reading.
-    pub(super) fn hold(&self, file: &File) -> io::Result<Hold<'_>> {
-        let reply = self.request(Some(file.as_fd()))?;
+    /// Makes the opens of other programs wait. Fails if a program has the file open for writing already, so `file` must be
+    /// open only for reading. Returns `None` without fanotify.
+    pub(super) fn hold(&self, file: &File) -> io::Result<Option<Hold<'_>>> {
+        let reply = self.request(HOLD, Some(file.as_fd()))?;
         let hold = Hold(self);
-        if reply == OK { Ok(hold) } else { Err(io::Error::other(String::from_utf8_lossy(&reply))) }
+        match &reply[..] {
+            DONE => Ok(Some(hold)),
+            UNAVAILABLE => Ok(None),
+            error => Err(io::Error::other(String::from_utf8_lossy(error))),
+        }
     }
 
-    fn request(&self, file: Option<BorrowedFd<'_>>) -> io::Result<Vec<u8>> {
+    fn request(&self, request: u8, file: Option<BorrowedFd<'_>>) -> io::Result<Vec<u8>> {
         let mut reply = [0; REPLY_BYTES_MAX];
-        let sent = fds::send(self.socket.as_fd(), OK, file);
+        let sent = fds::send(self.socket.as_fd(), &[request], file);
         match sent.and_then(|()| fds::receive(self.socket.as_fd(), &mut reply)) {
             Ok((length @ 1.., _)) => Ok(reply[..length].to_vec()),
-            _ => Err(io::Error::other("the search for programs that write to it has not finished")),
+            _ => Err(io::Error::other("the process that keeps other programs from it has ended")),
         }
+    }
+}
+
+impl Hold<'_> {
+    /// Restarts the timeout, and returns whether it has.
+    pub(super) fn renew(&self) -> bool {
+        self.0.request(RENEW, None).is_ok()
     }
 }
 
 impl Drop for Hold<'_> {
     fn drop(&mut self) {
         // A process that does not reply has ended, and so holds nothing.
-        let _ = self.0.request(None);
+        let _ = self.0.request(RELEASE, None);
     }
 }
 
@@ -77,42 +91,62 @@ impl Drop for OpenGuard {
     }
 }
 
-/// Holds the file of each request until the next request.
 fn serve(socket: BorrowedFd<'_>, user: &Credentials, client: u32) -> io::Result<()> {
-    let mut group = None;
-    while let (1.., file) = fds::receive(socket, &mut [0; OK.len()])? {
-        drop(group.take());
-        let _ = if file.is_some() { alarm::set(HOLD_TIMEOUT_S) } else { alarm::cancel() };
-        let reply = match file.map(|file| block_opens(&file.into(), user, client)).transpose() {
-            Ok(blocking) => {
-                group = blocking;
-                OK.to_vec()
-            }
-            Err(error) => error.to_string().into_bytes(),
-        };
+    let (mut group, mut request) = (None::<OwnedFd>, [0]);
+    loop {
+        if let Some(group) = &group {
+            admit_client(socket, group.as_fd(), user, client)?;
+        }
+        let (1.., file) = fds::receive(socket, &mut request)? else { return Ok(()) };
+        alarm::set(HOLD_TIMEOUT_S);
+        let mut reply = DONE.to_vec();
+        match (request, file) {
+            ([HOLD], Some(file)) => match block_opens(&file.into(), user) {
+                Ok(None) => reply = UNAVAILABLE.to_vec(),
+                Ok(blocking) => group = blocking,
+                Err(error) => reply = error.to_string().into_bytes(),
+            },
+            ([RENEW], _) => {}
+            _ => (group, _) = (None, alarm::cancel()),
+        }
         fds::send(socket, &reply, None)?;
     }
-    Ok(())
 }
 
-fn block_opens(file: &File, user: &Credentials, client: u32) -> io::Result<OwnedFd> {
+/// Allows the client's own opens until its next request.
+fn admit_client(
+    socket: BorrowedFd<'_>,
+    group: BorrowedFd<'_>,
+    user: &Credentials,
+    client: u32,
+) -> io::Result<()> {
+    loop {
+        let mut polled = [PollFd::new(&socket, PollFlags::IN), PollFd::new(&group, PollFlags::IN)];
+        retry_on_intr(|| poll(&mut polled, None))?;
+        if !polled[0].revents().is_empty() {
+            return Ok(());
+        }
+        // Reading an event opens the file. An error concerns only that event.
+        let blocked = user.run_as(|| Ok(fanotify::next_blocked_open(group)?)).ok().flatten();
+        if let Some(own) = blocked.filter(|blocked| blocked.pid.get() == client) {
+            fanotify::allow_open(group, &own)?;
+        }
+    }
+}
+
+fn block_opens(file: &File, user: &Credentials) -> io::Result<Option<OwnedFd>> {
     // A file server may refuse root.
-    let mark = |group: OwnedFd| {
-        user.run_as(|| Ok(fanotify::block_opens(group.as_fd(), file.as_fd())?)).map(|()| group)
-    };
-    let group = fanotify::create_group().map_err(io::Error::from).and_then(mark).map_err(|error| {
-        io::Error::other(format!("cannot keep other programs from opening it: fanotify: {error}"))
-    })?;
-    let metadata = user.run_as(|| file.metadata())?;
-    let is_candidate =
-        |pid| ![client, std::process::id()].contains(&pid) && may_write(pid, &metadata, user.uid);
-    let is_local = user.run_as(|| Ok(FileSystem::of_file(file)))?.has(Capability::LocalDirectories);
+    let mark =
+        |group: &OwnedFd| user.run_as(|| Ok(fanotify::block_opens(group.as_fd(), file.as_fd())?)).is_ok();
+    let Some(group) = fanotify::create_group().ok().filter(mark) else { return Ok(None) };
+    let (metadata, system) = user.run_as(|| Ok((file.metadata()?, FileSystem::of_file(file))))?;
     // A lease also shows the writers that are still in `open`, or in another PID namespace.
-    let by_lease = is_local.then(|| lease::has_writers(file.as_fd()).ok()).flatten();
-    if by_lease.unwrap_or_else(|| has_writer(&metadata, is_candidate)) {
+    let by_lease = system.has(Capability::LocalDirectories).then(|| lease::has_writers(file.as_fd()).ok());
+    if by_lease.flatten().unwrap_or_else(|| has_writer(&metadata, |pid| may_write(pid, &metadata, user.uid)))
+    {
         return Err(io::Error::other("another program has it open for writing"));
     }
-    Ok(group)
+    Ok(Some(group))
 }
 
 /// Returns false for a process of a user who cannot write the file. Such a user must not be able to slow down the search.
@@ -122,11 +156,17 @@ fn may_write(pid: u32, file: &Metadata, uid: u32) -> bool {
         || procfs::process(pid).is_some_and(|process| process.uids.iter().any(|id| [0, uid].contains(id)))
 }
 
-const OK: &[u8] = b"ok";
+const HOLD: u8 = b'h';
+const RENEW: u8 = b'n';
+const RELEASE: u8 = b'r';
+
+/// Any other reply is the text of an error.
+const DONE: &[u8] = b"done";
+const UNAVAILABLE: &[u8] = b"unavailable";
 const REPLY_BYTES_MAX: usize = 256;
 
-/// The process dies after this time, as the kernel breaks a lease.
-const HOLD_TIMEOUT_S: u32 = 45;
+/// The process dies if a hold is not renewed for this time, after which the kernel breaks a lease too.
+pub(super) const HOLD_TIMEOUT_S: u32 = 45;
 
 #[cfg(test)]
 mod tests {
@@ -149,7 +189,7 @@ mod tests {
         let (path, link) = (dir.path().join("out"), dir.path().join("link"));
         fs::write(&path, "kept later").and_then(|()| fs::hard_link(&path, &link)).unwrap();
         let (found, _other, mut appender) = (PathFd::locate(&path).unwrap(), other(&path), None);
-        let changed = change_alone(&found, guard, |resize| {
+        let changed = change_alone(&found, guard, |file, _| {
             let child = Command::new("sh").args(["-c", "printf ' other' >>$0"]).arg(&link).spawn()?;
             let pid = LocalPid::new(appender.insert(child).id());
             let is_append = |call: procfs::BlockedCall| {
@@ -158,7 +198,7 @@ mod tests {
             while !procfs::BlockedCall::read(pid, pid).is_some_and(is_append) && !procfs::has_exited(pid) {
                 std::thread::yield_now();
             }
-            resize(4)
+            file.set_len(4)
         });
         if let Some(mut child) = appender {
             assert!(child.wait().unwrap().success());

@@ -20,15 +20,15 @@ use itertools::Itertools;
 use machine::user_files::{self, PathFd};
 use rustix::fs::{Mode, OFlags};
 
-use self::exclusion::Resize;
 pub use self::guard::OpenGuard;
 use super::files::{FileState, file_error};
-use super::{RestoreError, fill, locks};
-use crate::content::{Store, Stores};
+use super::{RestoreError, locks};
+use crate::content::{self, ContentIndex, Store};
 use crate::description::{
     AreaOwner, Description, FileKind, Fingerprint, Object, OpenFile, SavedFile, Writes,
 };
 use crate::file::CheckpointFile;
+use crate::fingerprint;
 use crate::ownership::{group_of, is_own, set_group_and_mode};
 
 /// A request to take a tree's outputs back.
@@ -106,11 +106,13 @@ impl Rollback<'_> {
             on_kept(&extension);
         }
         taken_back?;
+        let cut: Vec<usize> = changes.outputs.iter().map(|output| output.index).collect();
         // Such a file is opened whatever it has.
         changes
             .logs
             .into_iter()
             .for_each(|index| checkpoint.description.files[index].kind = FileKind::Special);
+        cut.into_iter().for_each(|index| accept_time(&mut checkpoint.description.files[index]));
         Ok(())
     }
 
@@ -119,7 +121,13 @@ impl Rollback<'_> {
         for (index, saved) in tree.files.iter().enumerate() {
             let FileKind::Regular { writes, .. } = saved.kind else { continue };
             if writes != Writes::Never {
-                let state = tree.state_of(saved);
+                let state = match tree.state_of(saved) {
+                    // An earlier try may have cut it. That is no less certain than the growth of a large file.
+                    FileState::Changed if writes <= Writes::AtEnd && differs_only_in_time(tree, saved) => {
+                        FileState::Grown(0)
+                    }
+                    state => state,
+                };
                 logs.extend((matches!(state, FileState::Changed) && is_log(tree, index)).then_some(index));
                 outputs.extend(self.select(index, saved, state));
             }
@@ -184,7 +192,6 @@ impl Changes<'_> {
         Rollback { is_private, guard, .. }: &Rollback<'_>,
         (asides, extension): (&HashMap<&Path, PathBuf>, &str),
     ) -> Result<(), RestoreError> {
-        let (tree, mut stores, mut opened) = (&checkpoint.description, Stores::default(), Vec::new());
         // A journal is useless without its database.
         for database in asides.keys().filter_map(|path| locks::database_of(path)).unique() {
             if !asides.contains_key(database) && !is_private(database) {
@@ -196,31 +203,16 @@ impl Changes<'_> {
         for journal in &self.journals {
             fs::rename(journal, &asides[journal.as_path()]).map_err(file_error("rename", journal))?;
         }
-        tree.areas.iter().for_each(|area| stores.insert(area.owner, Store::Ignored));
         let cut = self.outputs.iter().try_for_each(|output| {
             let path = output.saved.path.as_path();
-            let file = output
-                .cut(tree, &asides[path], !is_private(path), guard)
-                .map_err(file_error("take back", path))?;
-            if !output.has_grown {
-                stores.insert(AreaOwner::File(output.index), Store::File(file.try_clone()?));
-            }
-            opened.push((file, output.fingerprint));
-            Ok::<_, RestoreError>(())
+            let cut = output.cut(checkpoint, &asides[path], !is_private(path), guard);
+            cut.and_then(|file| output.finish(&file)).map_err(file_error("take back", path))
         });
-        // A failure must not leave an unchanged database without its journal, or the earlier outputs empty.
+        // A failure must not leave an unchanged database without its journal.
         for journal in self.journals.iter().filter(|_| cut.is_err()) {
             if locks::database_of(journal).is_some_and(|database| !aside_path(database, extension).exists()) {
                 fs::rename(&asides[journal.as_path()], journal).map_err(file_error("rename", journal))?;
             }
-        }
-        fill(checkpoint, &stores, &mut |_| {})?;
-        for (file, Fingerprint { modified: (seconds, nanoseconds), .. }) in opened {
-            let since_epoch = Duration::from_secs(seconds.unsigned_abs())
-                + Duration::from_nanos(nanoseconds.unsigned_abs());
-            // Only the owner may set the time, and only a large file is compared by it.
-            let _ = file.set_modified(UNIX_EPOCH + since_epoch);
-            file.sync_all()?;
         }
         asides
             .iter()
@@ -231,23 +223,27 @@ impl Changes<'_> {
 }
 
 impl Output<'_> {
-    /// Opens or creates the output with its saved size, once the file `aside` has what that removes, if it `keeps_rest`.
-    fn cut(&self, tree: &Description, aside: &Path, keeps_rest: bool, guard: &OpenGuard) -> io::Result<File> {
+    /// Gives the output its saved content, once the file `aside` has what that removes, if it `keeps_rest`.
+    fn cut(
+        &self,
+        checkpoint: &CheckpointFile,
+        aside: &Path,
+        keeps_rest: bool,
+        guard: &OpenGuard,
+    ) -> io::Result<File> {
+        let tree = &checkpoint.description;
         let (path, size) = (self.saved.path.as_path(), self.fingerprint.size);
         let mode = tree.owners.get(&self.saved.path).map_or(PRIVATE_MODE, |owner| owner.mode & 0o777);
         let is_only_output = |found: &Metadata| {
             found.is_file() && (found.nlink() == 1 || tree.inodes.get(self.index) == Some(&found.ino()))
         };
         let is_changed = Cell::new(false);
-        let cut_back = |resize: Resize<'_>| {
+        let cut_back = |file: &File, on_progress: &dyn Fn()| {
             is_changed.set(true);
-            if !self.has_grown {
-                // The copy omits the file's holes.
-                resize(0)?;
-            }
-            resize(size)
+            if self.has_grown { file.set_len(size) } else { self.rewrite(checkpoint, file, on_progress) }
         };
-        let create_sized = || create(path, mode).and_then(|file| file.set_len(size).map(|()| file));
+        let recreate =
+            || create(path, mode).and_then(|file| self.rewrite(checkpoint, &file, &|| {}).map(|()| file));
         match path.symlink_metadata() {
             Ok(found) if self.has_grown || is_only_output(&found) => {
                 let found = tree.pin(path, true).map_err(|state| io::Error::other(state.describe(path)))?;
@@ -266,10 +262,61 @@ impl Output<'_> {
                 })
             }
             // A link leads to a file that must keep its content.
-            Ok(_) => fs::rename(path, aside).and_then(|()| create_sized()),
-            Err(_) => create_sized(),
+            Ok(_) => fs::rename(path, aside).and_then(|()| recreate()),
+            Err(_) => recreate(),
         }
     }
+
+    fn rewrite(&self, checkpoint: &CheckpointFile, file: &File, on_progress: &dyn Fn()) -> io::Result<()> {
+        // The copy omits the file's holes.
+        file.set_len(0).and_then(|()| file.set_len(self.fingerprint.size))?;
+        let (tree, own) = (&checkpoint.description, AreaOwner::File(self.index));
+        let (index, store) = (ContentIndex::new(&tree.areas), Store::File(file.try_clone()?));
+        let copy = |offset, block: &mut [u8]| {
+            let mut is_needed = false;
+            index.for_each_part(offset, block, |owner, _, _| {
+                is_needed |= owner == own;
+                io::Result::Ok(())
+            })?;
+            if is_needed {
+                checkpoint.read_block(offset, block)?;
+                let write = |owner, start, part: &mut [u8]| {
+                    if owner == own { store.write(start, part) } else { Ok(()) }
+                };
+                index.for_each_part(offset, block, write)?;
+            }
+            Ok::<_, RestoreError>(())
+        };
+        let report = |_| {
+            on_progress();
+            Ok(())
+        };
+        content::for_each_block(tree.content_bytes(), copy, report).map_err(io::Error::other)
+    }
+
+    fn finish(&self, file: &File) -> io::Result<()> {
+        let (seconds, nanoseconds) = self.fingerprint.modified;
+        let since_epoch =
+            Duration::from_secs(seconds.unsigned_abs()) + Duration::from_nanos(nanoseconds.unsigned_abs());
+        // Only the owner may set the time.
+        let _ = file.set_modified(UNIX_EPOCH + since_epoch);
+        file.sync_all()
+    }
+}
+
+/// Expects the present modification time of a file. A large one is compared by it, and a cut cannot always set it back.
+fn accept_time(file: &mut SavedFile) {
+    if let (FileKind::Regular { fingerprint, .. }, Ok(found)) =
+        (&mut file.kind, file.path.as_path().metadata())
+    {
+        fingerprint.modified = fingerprint::modified(&found);
+    }
+}
+
+fn differs_only_in_time(tree: &Description, saved: &SavedFile) -> bool {
+    let mut file = saved.clone();
+    accept_time(&mut file);
+    matches!(tree.state_of(&file), FileState::Unchanged)
 }
 
 fn is_open_to_others(file: &Metadata) -> bool {
