@@ -10,10 +10,9 @@ use machine::sys::lease;
 use machine::user_files::PathFd;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
-use nix::unistd::alarm;
 use rustix::fs::{FlockOperation, OFlags, flock};
 
-use super::guard::{HOLD_TIMEOUT_S, Hold, OpenGuard};
+use super::OpenGuard;
 use crate::description::Lock;
 
 /// Lets `change` work on the file `found`, which must be as it was when it was found. Returns it, open for writing and locked.
@@ -30,13 +29,14 @@ pub(super) fn change_alone(
     let is_local = system.has(Capability::LocalDirectories);
     // FUSE can have an inode for each name.
     if !is_local && !system.is_network() && found.metadata().nlink() > 1 {
-        return Err(io::Error::other("other programs could write to it by its other names; remove those"));
+        return Err(io::Error::other(
+            "other programs could write to it by its other names; remove those until the job runs",
+        ));
     }
-    let _deadline = Deadline::start();
     let hold = guard.hold(&open(OFlags::RDONLY)?)?;
     let file = open(OFlags::WRONLY)?;
-    let is_leased = hold.is_none() && is_local && lease::take_write_lease(file.as_fd()).is_ok();
-    if hold.is_none() && !is_leased {
+    let is_leased = !hold.delays_opens && is_local && lease::take_write_lease(file.as_fd()).is_ok();
+    if !hold.delays_opens && !is_leased {
         return Err(io::Error::other(
             "without fanotify, it must be a local file of yours that no program has open",
         ));
@@ -46,35 +46,12 @@ pub(super) fn change_alone(
     if version(&file.metadata()?) != version(found.metadata()) {
         return Err(io::Error::other("another program is writing to it"));
     }
-    change(&file, &|| {
-        // The kernel does not extend a lease.
-        if hold.as_ref().is_some_and(Hold::renew) {
-            alarm::set(DEADLINE_S);
-        }
-    })?;
+    change(&file, &|| hold.renew())?;
     if is_leased {
         lease::release(file.as_fd());
     }
     Ok(file)
 }
-
-/// Kills this process rather than let it change a file after the other programs have stopped waiting.
-struct Deadline;
-
-impl Deadline {
-    fn start() -> Deadline {
-        alarm::set(DEADLINE_S);
-        Deadline
-    }
-}
-
-impl Drop for Deadline {
-    fn drop(&mut self) {
-        alarm::cancel();
-    }
-}
-
-const DEADLINE_S: u32 = HOLD_TIMEOUT_S - 5;
 
 /// Fails if [`change_alone`] would fail now.
 pub(super) fn check_unused(found: &PathFd, guard: &OpenGuard) -> io::Result<()> {

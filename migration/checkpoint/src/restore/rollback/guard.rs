@@ -8,6 +8,7 @@ use std::fs::{File, Metadata};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
+use std::time::{Duration, Instant};
 
 use machine::file_system::{Capability, FileSystem};
 use machine::pid::LocalPid;
@@ -17,8 +18,8 @@ use machine::sys::{fanotify, fds, lease, spawn};
 use machine::user_files::Credentials;
 use nix::unistd::alarm;
 use rustix::event::{PollFd, PollFlags, poll};
-use rustix::io::retry_on_intr;
 use rustix::net::{Shutdown, shutdown};
+use rustix::process::{Signal, kill_process};
 
 use super::writers::has_writer;
 
@@ -29,8 +30,12 @@ pub struct OpenGuard {
     pid: LocalPid,
 }
 
-/// Other programs cannot open a file while this exists.
-pub(super) struct Hold<'a>(&'a OpenGuard);
+/// The caller is killed rather than left to change a file after the other programs have stopped waiting.
+pub(super) struct Hold<'a> {
+    guard: &'a OpenGuard,
+    /// This is false without fanotify. The hold then only keeps the caller from outlasting a lease.
+    pub(super) delays_opens: bool,
+}
 
 impl OpenGuard {
     /// Forks the process. The caller must still be root, and have one thread.
@@ -49,13 +54,12 @@ impl OpenGuard {
     }
 
     /// Makes the opens of other programs wait. Fails if a program has the file open for writing already, so `file` must be
-    /// open only for reading. Returns `None` without fanotify.
-    pub(super) fn hold(&self, file: &File) -> io::Result<Option<Hold<'_>>> {
+    /// open only for reading.
+    pub(super) fn hold(&self, file: &File) -> io::Result<Hold<'_>> {
         let reply = self.request(HOLD, Some(file.as_fd()))?;
-        let hold = Hold(self);
+        let hold = Hold { guard: self, delays_opens: reply == DONE };
         match &reply[..] {
-            DONE => Ok(Some(hold)),
-            UNAVAILABLE => Ok(None),
+            DONE | UNAVAILABLE => Ok(hold),
             error => Err(io::Error::other(String::from_utf8_lossy(error))),
         }
     }
@@ -71,16 +75,18 @@ impl OpenGuard {
 }
 
 impl Hold<'_> {
-    /// Restarts the timeout, and returns whether it has.
-    pub(super) fn renew(&self) -> bool {
-        self.0.request(RENEW, None).is_ok()
+    /// Restarts the timeout. The kernel does not do that for a lease.
+    pub(super) fn renew(&self) {
+        if self.delays_opens {
+            let _ = self.guard.request(RENEW, None);
+        }
     }
 }
 
 impl Drop for Hold<'_> {
     fn drop(&mut self) {
         // A process that does not reply has ended, and so holds nothing.
-        let _ = self.0.request(RELEASE, None);
+        let _ = self.guard.request(RELEASE, None);
     }
 }
 
@@ -93,11 +99,8 @@ impl Drop for OpenGuard {
 
 fn serve(socket: BorrowedFd<'_>, user: &Credentials, client: u32) -> io::Result<()> {
     let (mut group, mut request) = (None::<OwnedFd>, [0]);
-    loop {
-        if let Some(group) = &group {
-            admit_client(socket, group.as_fd(), user, client)?;
-        }
-        let (1.., file) = fds::receive(socket, &mut request)? else { return Ok(()) };
+    while let (1.., file) = fds::receive(socket, &mut request)? {
+        // The search for writers can block, and so can the client's exit.
         alarm::set(HOLD_TIMEOUT_S);
         let mut reply = DONE.to_vec();
         match (request, file) {
@@ -107,31 +110,37 @@ fn serve(socket: BorrowedFd<'_>, user: &Credentials, client: u32) -> io::Result<
                 Err(error) => reply = error.to_string().into_bytes(),
             },
             ([RENEW], _) => {}
-            _ => (group, _) = (None, alarm::cancel()),
+            _ => group = None,
         }
+        let is_holding = request != [RELEASE];
+        let _ = if is_holding { alarm::set(HOLD_TIMEOUT_S) } else { alarm::cancel() };
         fds::send(socket, &reply, None)?;
+        if is_holding && !await_request(socket, group.as_ref(), user, client) {
+            // The group must outlast the client, whose exit closes the socket.
+            kill_process(LocalPid::new(client).to_rustix(), Signal::KILL)?;
+        }
     }
+    Ok(())
 }
 
-/// Allows the client's own opens until its next request.
-fn admit_client(
-    socket: BorrowedFd<'_>,
-    group: BorrowedFd<'_>,
-    user: &Credentials,
-    client: u32,
-) -> io::Result<()> {
-    loop {
-        let mut polled = [PollFd::new(&socket, PollFlags::IN), PollFd::new(&group, PollFlags::IN)];
-        retry_on_intr(|| poll(&mut polled, None))?;
+/// Allows the client's own opens meanwhile. Returns false if the client has stalled.
+fn await_request(socket: BorrowedFd<'_>, group: Option<&OwnedFd>, user: &Credentials, client: u32) -> bool {
+    let (group, deadline) = (group.map(OwnedFd::as_fd), Instant::now() + STALL_TIMEOUT);
+    while let Some(left) = deadline.checked_duration_since(Instant::now()) {
+        let watched = [socket].into_iter().chain(group);
+        let mut polled: Vec<_> = watched.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
+        let _ = poll(&mut polled, left.try_into().ok().as_ref());
         if !polled[0].revents().is_empty() {
-            return Ok(());
+            return true;
         }
+        let Some(group) = group else { continue };
         // Reading an event opens the file. An error concerns only that event.
         let blocked = user.run_as(|| Ok(fanotify::next_blocked_open(group)?)).ok().flatten();
         if let Some(own) = blocked.filter(|blocked| blocked.pid.get() == client) {
-            fanotify::allow_open(group, &own)?;
+            let _ = fanotify::allow_open(group, &own);
         }
     }
+    false
 }
 
 fn block_opens(file: &File, user: &Credentials) -> io::Result<Option<OwnedFd>> {
@@ -166,7 +175,8 @@ const UNAVAILABLE: &[u8] = b"unavailable";
 const REPLY_BYTES_MAX: usize = 256;
 
 /// The process dies if a hold is not renewed for this time, after which the kernel breaks a lease too.
-pub(super) const HOLD_TIMEOUT_S: u32 = 45;
+const HOLD_TIMEOUT_S: u32 = 45;
+const STALL_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[cfg(test)]
 mod tests {

@@ -96,7 +96,7 @@ impl Rollback<'_> {
             let refuse = |found| exclusion::check_unused(found, &self.guard);
             found.iter().try_for_each(refuse).map_err(file_error("take back", path))?;
         }
-        let extension = format!("cut-{}", machine::clock::unix_ms());
+        let extension = format!("{CUT}{}", machine::clock::unix_ms());
         let outputs = changes.outputs.iter().map(|output| output.saved.path.as_path());
         let changed = outputs.chain(changes.journals.iter().map(PathBuf::as_path));
         let asides: HashMap<&Path, PathBuf> =
@@ -122,8 +122,7 @@ impl Rollback<'_> {
             let FileKind::Regular { writes, .. } = saved.kind else { continue };
             if writes != Writes::Never {
                 let state = match tree.state_of(saved) {
-                    // An earlier try may have cut it. That is no less certain than the growth of a large file.
-                    FileState::Changed if writes <= Writes::AtEnd && differs_only_in_time(tree, saved) => {
+                    FileState::Changed if writes <= Writes::AtEnd && self.has_cut_before(tree, saved) => {
                         FileState::Grown(0)
                     }
                     state => state,
@@ -133,6 +132,26 @@ impl Rollback<'_> {
             }
         }
         Changes { outputs, journals: later_journals(tree), logs }
+    }
+
+    /// Returns whether a file differs only in its time, and an earlier try after this loss has cut it.
+    fn has_cut_before(&self, tree: &Description, saved: &SavedFile) -> bool {
+        let (path, mut file) = (saved.path.as_path(), saved.clone());
+        let is_later_aside = |other: PathBuf| {
+            let unix_ms = other.extension().and_then(|name| name.to_str()?.strip_prefix(CUT)?.parse().ok());
+            other.file_stem() == path.file_name()
+                && unix_ms.is_some_and(|ms| UNIX_EPOCH + Duration::from_millis(ms) >= self.ended_at)
+                && other.symlink_metadata().is_ok_and(|found| found.is_file())
+        };
+        accept_time(&mut file);
+        matches!(tree.state_of(&file), FileState::Unchanged)
+            && path
+                .parent()
+                .into_iter()
+                .flat_map(fs::read_dir)
+                .flatten()
+                .flatten()
+                .any(|other| is_later_aside(other.path()))
     }
 
     fn doubts(&self, tree: &Description, changes: &Changes<'_>) -> Vec<String> {
@@ -313,12 +332,6 @@ fn accept_time(file: &mut SavedFile) {
     }
 }
 
-fn differs_only_in_time(tree: &Description, saved: &SavedFile) -> bool {
-    let mut file = saved.clone();
-    accept_time(&mut file);
-    matches!(tree.state_of(&file), FileState::Unchanged)
-}
-
 fn is_open_to_others(file: &Metadata) -> bool {
     !is_own(file) || file.mode() & libc::S_IWOTH != 0
 }
@@ -379,6 +392,9 @@ fn create(path: &Path, mode: u32) -> io::Result<File> {
     )?;
     file.set_permissions(Permissions::from_mode(mode)).map(|()| file)
 }
+
+/// The start of a kept file's extension, which the time follows.
+const CUT: &str = "cut-";
 
 const PRIVATE_MODE: u32 = 0o600;
 
