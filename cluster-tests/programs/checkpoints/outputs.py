@@ -12,8 +12,9 @@ if name == "journal":
     with database:
         database.executemany("insert into rows values (0, ?)", [[bytes(500)]] * 2000)
 else:
-    modes = {"foreign": "r+b", "common": "ab", "rotated": "ab", "large": "r+b"}
-    output = open(name, modes.get(name, "wb"), buffering=0)  # noqa: SIM115
+    modes = {"foreign": "r+b", "common": "ab", "rotated": "ab"}
+    file = os.open(name, os.O_WRONLY) if name == "large" else name
+    output = open(file, modes.get(name, "wb"), buffering=0)  # noqa: SIM115
     if name not in ("foreign", "common"):
         output.seek(0, os.SEEK_END)
         output.write(b"early\n")

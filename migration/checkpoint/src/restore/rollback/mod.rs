@@ -64,6 +64,8 @@ struct Changes<'a> {
     journals: Vec<PathBuf>,
     /// The indices of the [logs](is_log) that have been rotated or rewritten.
     logs: Vec<usize>,
+    /// The indices of the large outputs that differ only in their time. An earlier try may have cut them.
+    touched: Vec<usize>,
 }
 
 impl Rollback<'_> {
@@ -96,7 +98,7 @@ impl Rollback<'_> {
             let refuse = |found| exclusion::check_unused(found, &self.guard);
             found.iter().try_for_each(refuse).map_err(file_error("take back", path))?;
         }
-        let extension = format!("{CUT}{}", machine::clock::unix_ms());
+        let extension = format!("cut-{}", machine::clock::unix_ms());
         let outputs = changes.outputs.iter().map(|output| output.saved.path.as_path());
         let changed = outputs.chain(changes.journals.iter().map(PathBuf::as_path));
         let asides: HashMap<&Path, PathBuf> =
@@ -106,7 +108,8 @@ impl Rollback<'_> {
             on_kept(&extension);
         }
         taken_back?;
-        let cut: Vec<usize> = changes.outputs.iter().map(|output| output.index).collect();
+        let cut: Vec<usize> =
+            changes.outputs.iter().map(|output| output.index).chain(changes.touched).collect();
         // Such a file is opened whatever it has.
         changes
             .logs
@@ -117,41 +120,22 @@ impl Rollback<'_> {
     }
 
     fn find_changes<'a>(&self, tree: &'a Description) -> Changes<'a> {
-        let (mut outputs, mut logs) = (Vec::new(), Vec::new());
+        let (mut outputs, mut logs, mut touched) = (Vec::new(), Vec::new(), Vec::new());
         for (index, saved) in tree.files.iter().enumerate() {
             let FileKind::Regular { writes, .. } = saved.kind else { continue };
-            if writes != Writes::Never {
-                let state = match tree.state_of(saved) {
-                    FileState::Changed if writes <= Writes::AtEnd && self.has_cut_before(tree, saved) => {
-                        FileState::Grown(0)
-                    }
-                    state => state,
-                };
-                logs.extend((matches!(state, FileState::Changed) && is_log(tree, index)).then_some(index));
-                outputs.extend(self.select(index, saved, state));
+            if writes == Writes::Never {
+                continue;
             }
+            let state = tree.state_of(saved);
+            let has_changed = matches!(state, FileState::Changed);
+            if has_changed && saved.copy.is_none() && differs_only_in_time(tree, saved) {
+                touched.push(index);
+                continue;
+            }
+            logs.extend((has_changed && is_log(tree, index)).then_some(index));
+            outputs.extend(self.select(index, saved, state));
         }
-        Changes { outputs, journals: later_journals(tree), logs }
-    }
-
-    /// Returns whether a file differs only in its time, and an earlier try after this loss has cut it.
-    fn has_cut_before(&self, tree: &Description, saved: &SavedFile) -> bool {
-        let (path, mut file) = (saved.path.as_path(), saved.clone());
-        let is_later_aside = |other: PathBuf| {
-            let unix_ms = other.extension().and_then(|name| name.to_str()?.strip_prefix(CUT)?.parse().ok());
-            other.file_stem() == path.file_name()
-                && unix_ms.is_some_and(|ms| UNIX_EPOCH + Duration::from_millis(ms) >= self.ended_at)
-                && other.symlink_metadata().is_ok_and(|found| found.is_file())
-        };
-        accept_time(&mut file);
-        matches!(tree.state_of(&file), FileState::Unchanged)
-            && path
-                .parent()
-                .into_iter()
-                .flat_map(fs::read_dir)
-                .flatten()
-                .flatten()
-                .any(|other| is_later_aside(other.path()))
+        Changes { outputs, journals: later_journals(tree), logs, touched }
     }
 
     fn doubts(&self, tree: &Description, changes: &Changes<'_>) -> Vec<String> {
@@ -160,7 +144,11 @@ impl Rollback<'_> {
         let rewritten = |index: &usize| {
             format!("{} has been rotated or rewritten, and would stay so", tree.files[*index].path)
         };
-        outputs.chain(journals).chain(changes.logs.iter().map(rewritten)).collect()
+        let touched = |index: &usize| {
+            format!("{} has been cut already or changed in place, and would stay so", tree.files[*index].path)
+        };
+        let unchanged = changes.logs.iter().map(rewritten).chain(changes.touched.iter().map(touched));
+        outputs.chain(journals).chain(unchanged).collect()
     }
 
     fn select<'a>(&self, index: usize, saved: &'a SavedFile, state: FileState) -> Option<Output<'a>> {
@@ -332,6 +320,12 @@ fn accept_time(file: &mut SavedFile) {
     }
 }
 
+fn differs_only_in_time(tree: &Description, saved: &SavedFile) -> bool {
+    let mut file = saved.clone();
+    accept_time(&mut file);
+    matches!(tree.state_of(&file), FileState::Unchanged)
+}
+
 fn is_open_to_others(file: &Metadata) -> bool {
     !is_own(file) || file.mode() & libc::S_IWOTH != 0
 }
@@ -392,9 +386,6 @@ fn create(path: &Path, mode: u32) -> io::Result<File> {
     )?;
     file.set_permissions(Permissions::from_mode(mode)).map(|()| file)
 }
-
-/// The start of a kept file's extension, which the time follows.
-const CUT: &str = "cut-";
 
 const PRIVATE_MODE: u32 = 0o600;
 
