@@ -23,11 +23,10 @@ use itertools::Itertools;
 use machine::exit::error_chain;
 use machine::mark::RunMark;
 use machine::procfs::{self, Process};
-use machine::sys::namespaces::{fork_child, wait_child};
+use machine::sys::namespaces::{die_with_parent, fork_child, wait_child};
 use machine::sys::{confine, fds, inherited, spawn};
 use machine::user_files::Credentials;
 use migration::arrive::cgroups::TaskCgroup;
-use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use transport::wire::stored::{self, StorageFormat};
@@ -286,7 +285,7 @@ impl Resumption<'_> {
             .and_then(|()| confine::set_not_dumpable())
             .map_err(io::Error::from)?;
         // It must not go on changing the outputs of a job that has been given up. A change of IDs clears this signal.
-        rustix::process::set_parent_process_death_signal(Some(Signal::KILL)).map_err(io::Error::from)?;
+        die_with_parent().map_err(io::Error::other)?;
         let missing = if waits_for_files { MissingCode::Refuse } else { MissingCode::Replace };
         let (mut checkpoint, null) = (saved.read(missing)?, File::open("/dev/null")?);
         // A rollback would create a missing output again, below a mount that is yet to come.
