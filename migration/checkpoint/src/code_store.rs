@@ -152,7 +152,8 @@ mod tests {
     fn file_with(bytes: &[u8]) -> (File, CopyKey) {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(bytes, 0).unwrap();
-        let fingerprint = Fingerprint::take(&file.metadata().unwrap(), Some(&file), Writes::Never).unwrap();
+        let fingerprint =
+            Fingerprint::take(&file.metadata().unwrap(), Some(&file), (Writes::Never, false)).unwrap();
         (file, CopyKey { fingerprint, id: None })
     }
 

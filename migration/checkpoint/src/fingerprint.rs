@@ -22,14 +22,17 @@ pub(crate) enum Difference {
 }
 
 impl Fingerprint {
-    /// Takes the fingerprint of a regular file. `readable` is that file, if the user may read it.
+    /// Takes the fingerprint of a regular file. `readable` is that file, if the user may read it. `may_run_on` says whether
+    /// the tree can write to it before a restore.
     pub(crate) fn take(
         metadata: &Metadata,
         readable: Option<&File>,
-        writes: Writes,
+        (writes, may_run_on): (Writes, bool),
     ) -> io::Result<Fingerprint> {
         let size = metadata.len();
-        let is_whole = readable.is_some() && (size <= WHOLE_BYTES_MAX || writes == Writes::Mapped);
+        // Growth explains a new time, and so would hide a write to the middle.
+        let is_time_useless = writes == Writes::Mapped || writes == Writes::AtEnd && may_run_on;
+        let is_whole = readable.is_some() && (size <= WHOLE_BYTES_MAX || is_time_useless);
         let digest = readable.map(|file| digest_of(file, size, is_whole)).transpose()?;
         Ok(Fingerprint { size, modified: modified(metadata), digest, is_whole })
     }
@@ -102,7 +105,10 @@ mod tests {
         let extend = |file: &File, size| file.write_all_at(b"x", size).unwrap();
         let shorten = |file: &File, size| file.set_len(size - 1).unwrap();
         let touch = |file: &File, _| file.set_modified(SystemTime::now()).unwrap();
-        let cases: [(u64, Writes, Change, Difference); 10] = [
+        let rewrite_and_extend = |file: &File, size| {
+            [size / 2, size].into_iter().for_each(|offset| file.write_all_at(b"x", offset).unwrap());
+        };
+        let cases: [(u64, Writes, Change, Difference); 11] = [
             (100, Writes::Never, touch, Difference::None),
             (100, Writes::Never, rewrite, Difference::Changed),
             (100, Writes::Never, extend, Difference::Changed),
@@ -111,6 +117,7 @@ mod tests {
             (large, Writes::Never, |_, _| {}, Difference::None),
             (large, Writes::Never, rewrite, Difference::Changed),
             (large, Writes::AtEnd, extend, Difference::Grown),
+            (large, Writes::AtEnd, rewrite_and_extend, Difference::Changed),
             (large, Writes::Anywhere, extend, Difference::Changed),
             (large, Writes::Mapped, touch, Difference::None),
         ];
@@ -118,7 +125,7 @@ mod tests {
             let file = tempfile::tempfile().unwrap();
             file.set_len(size).unwrap();
             file.set_modified(SystemTime::now() - Duration::from_secs(60)).unwrap();
-            let taken = Fingerprint::take(&file.metadata().unwrap(), Some(&file), writes).unwrap();
+            let taken = Fingerprint::take(&file.metadata().unwrap(), Some(&file), (writes, true)).unwrap();
             change(&file, size);
             assert_eq!(
                 taken.compare(&file.metadata().unwrap(), Some(&file), writes).unwrap(),

@@ -20,7 +20,7 @@ use migration::travel::shared;
 use rustix::fs::{Access, AtFlags, CWD, accessat, fstatfs, major, minor};
 
 use super::outsiders::{MappedInode, Outsiders};
-use super::{Copies, SaveError, code};
+use super::{Order, SaveError, code};
 use crate::code_store;
 use crate::content::{Store, Stores};
 use crate::description::{
@@ -232,7 +232,7 @@ impl<'a> FileTable<'a> {
         description: &mut Description,
         stores: &mut Stores,
         outsiders: &Outsiders,
-        copies: Copies,
+        order: &Order,
     ) -> Result<OpenedFiles, SaveError> {
         let mut opened = OpenedFiles::default();
         description.owners = self.owners;
@@ -260,7 +260,7 @@ impl<'a> FileTable<'a> {
                 {
                     None
                 } else {
-                    entry.save_regular(&mut saved, (index, &mut opened), outsiders, copies)?
+                    entry.save_regular(&mut saved, (index, &mut opened), outsiders, order)?
                 }
             };
             if let Some((store, ranges)) = content {
@@ -330,14 +330,16 @@ impl Entry {
         saved: &mut SavedFile,
         (index, opened): (usize, &mut OpenedFiles),
         outsiders: &Outsiders,
-        copies: Copies,
+        order: &Order,
     ) -> Result<Option<Content>, SaveError> {
-        let (file, writes) = (self.open().ok(), self.writes);
+        let (file, writes, copies) = (self.open().ok(), self.writes, order.copies);
         if let Some(file) = file.as_ref().filter(|file| writes != Writes::Never && is_on_network(file)) {
             // The server sets the modification time when it gets the data.
             file.sync_all().map_err(SaveError::Write)?;
         }
-        let fingerprint = Fingerprint::take(&self.handle.metadata()?, file.as_ref(), writes)?;
+        // Only the checkpoint of a suspended job is certain to be restored before the tree runs, and only once.
+        let may_run_on = !order.stops || order.job.is_none();
+        let fingerprint = Fingerprint::take(&self.handle.metadata()?, file.as_ref(), (writes, may_run_on))?;
         saved.kind = FileKind::Regular { fingerprint, writes };
         let may_be_rolled_back = copies.has_outputs && writes != Writes::Never;
         match may_be_rolled_back.then(|| outsiders.writer_of(&self.link_text, &self.metadata)).flatten() {

@@ -121,8 +121,7 @@ pub(super) fn inspect(
     description.doubtful_locks = doubtful.into_iter().map(|file| files.name(file)).collect();
     description.ipc_objects = system_v::find_used(&description, &live);
     let anonymous_files = files.anonymous_memory().collect();
-    let OpenedFiles { outputs, code } =
-        files.save(&mut description, &mut stores, &outsiders, order.copies)?;
+    let OpenedFiles { outputs, code } = files.save(&mut description, &mut stores, &outsiders, order)?;
     check_fired_epoll_entries(&description)?;
     check_disarmed_timers(tree, &description)?;
     let history = History::of(&live, description.origin.started_unix_ms);
