@@ -13,7 +13,7 @@ if name == "journal":
         database.executemany("insert into rows values (0, ?)", [[bytes(500)]] * 2000)
 else:
     modes = {"foreign": "r+b", "common": "ab", "rotated": "ab"}
-    file = os.open(name, os.O_WRONLY) if name == "large" else name
+    file = os.open(name, os.O_WRONLY) if name in ("large", "patched", "mount/slow") else name
     output = open(file, modes.get(name, "wb"), buffering=0)  # noqa: SIM115
     if name not in ("foreign", "common"):
         output.seek(0, os.SEEK_END)
@@ -41,7 +41,9 @@ elif name == "rotated":
     os.rename(name, "rotated.1")
     with open(name, "w") as log:
         log.write("new\n")
-elif name in ("mount/late", "large"):
+elif name in ("mount/late", "mount/slow", "large", "patched"):
+    if name == "patched":
+        os.pwrite(output.fileno(), b"patch", 32 << 20)
     output.write(b"later\n")
 with open("done", "a") as done:
     print(name, file=done)

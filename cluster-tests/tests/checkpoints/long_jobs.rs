@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::commands::stop;
 use super::jobs::{wait_for_event, wait_for_note, wait_for_state};
 use super::reboots::{cut_power, cut_power_with, reboot_with, shut_down};
-use super::{assert_fails, attempt, run_as};
+use super::{assert_fails, attempt, parent_of, run_as};
 use crate::workers::observe::{job, wait_timeout, wait_until};
 use crate::workers::shell::{NO_BALANCING, Shell, cluster};
 
@@ -246,6 +246,45 @@ pub(super) fn with_changed_outputs() {
     let contents = ["common", "target", "rotated", "mount/late"].map(|name| shell.read(name));
     assert_eq!(contents, ["first\nsecond\nend\n", "precious", "new\nend\n", "early\nend\n"]);
     wait_for_event(&shell, "their later content is in files that end with .cut-");
+}
+
+/// The directory behind a FUSE mount stands for the server, so the node cannot see who writes there.
+pub(super) fn on_a_file_server() {
+    let lab = cluster(1, NO_BALANCING);
+    let shell = Shell::on_disk(&lab, "server");
+    shell.write("outputs.py", include_str!("../../programs/checkpoints/outputs.py"));
+    shell.run(
+        "sh -ec 'mkdir exported mount; head -c 300000 /dev/zero >exported/slow; truncate -s 65M patched'",
+    );
+    run_as(User::Root, &shell, "mknod /dev/fuse c 10 229; bindfs --write-rate=100k exported mount");
+    let ids @ [late, slow, patched] = &["mount/late", "mount/slow", "patched"]
+        .map(|case| shell.submit(&format!("--cpus 0 --checkpoint-every 1h -- python3 outputs.py {case}")));
+    for id in ids {
+        wait_until(&lab, "a checkpoint", || outlook(&shell, id)["power_cut"]["survives"] == true);
+    }
+    shell.write("go", "");
+    wait_until(&lab, "the later work", || shell.read("done").lines().count() == ids.len());
+    shell.run("sh -ec 'rm go; touch again'");
+    let writer = shell.start("sh -c 'exec 3>>exported/late; idle writer 1; echo other >&3'");
+    shell.pid("writer");
+    for id in ids {
+        lab.node(1).run(&["sh", "-c", &format!("kill -9 {}", parent_of(&lab, id))]).unwrap();
+    }
+
+    wait_until(&lab, "the copy", || attempt(&shell, "sh -c 'test -e exported/slow.cut-*.new'").code == 0);
+    shell.run(&format!("homing cancel {slow}"));
+    wait_for_state(&lab, slow, "cancelled");
+    wait_until(&lab, "its end", || attempt(&shell, "sh -c 'test -e exported/slow.cut-*.new'").code != 0);
+    let ends = "sh -c 'tail -qc +300001 exported/slow exported/slow.cut-*'";
+    assert_eq!(shell.run(ends), "early\nearly\nlater");
+
+    wait_for_note(&lab, patched, "patched has changed");
+    wait_for_event(&shell, &format!("job {late} continues"));
+    shell.stop();
+    assert_eq!(writer.finish(wait_timeout()).unwrap().code, 0);
+    shell.write("go", "");
+    assert_eq!(shell.wait(late), 0);
+    assert_eq!(shell.run("sh -c 'cat exported/late exported/late.cut-*'"), "early\nend\nearly\nlater\nother");
 }
 
 /// Jobs that print all the time, with and without `srun`, lose their guest.

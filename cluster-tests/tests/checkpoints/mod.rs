@@ -111,6 +111,14 @@ pub(crate) fn add_tests(tests: Tests) -> Tests {
             long_jobs::with_periodic_checkpoints,
         )
         .on_namespaces("a_rollback_destroys_nothing", long_jobs::with_changed_outputs)
+        .on_if_installed(
+            &["bindfs"],
+            Backend::Namespaces,
+            "a_rollback_on_a_file_server_loses_no_write",
+            |_| {
+                long_jobs::on_a_file_server();
+            },
+        )
         .on_namespaces("jobs_that_print_survive_a_lost_guest", long_jobs::that_print)
         .on_namespaces("a_pool_continues_after_orderly_reboots", reboots::orderly)
         .on_namespaces("a_power_cut_during_a_suspension_gives_native_output_or_75", reboots::power_cuts)

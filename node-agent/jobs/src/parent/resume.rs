@@ -22,19 +22,20 @@ use cluster::queue::{AttemptEnd, JobOwner};
 use itertools::Itertools;
 use machine::exit::error_chain;
 use machine::mark::RunMark;
+use machine::pid::LocalPid;
 use machine::procfs::{self, Process};
 use machine::sys::namespaces::{die_with_parent, fork_child, wait_child};
 use machine::sys::{confine, fds, inherited, spawn};
 use machine::user_files::Credentials;
 use migration::arrive::cgroups::TaskCgroup;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use transport::wire::stored::{self, StorageFormat};
 
 use super::link::Link;
 use super::signals::ParentSignals;
 use super::spawn::{RunningProgram, enter_cgroup, pipe_owned_by, register_outputs};
-use super::suspend::{shorten_reason, transfer_timeout};
+use super::suspend::{TRANSFER_TIMEOUT_MIN, shorten_reason, transfer_timeout};
 use crate::boot::BootPatience;
 use crate::launch::Launch;
 use crate::limits;
@@ -95,7 +96,8 @@ impl RestoreFailure {
 /// A message of the restorer.
 #[derive(Serialize, Deserialize)]
 enum Report {
-    /// The tree is complete, perhaps with a warning. The second such report says that it runs.
+    /// A step has ended: the checks of a rollback and its changes, if there is one; the building of the tree, perhaps with a
+    /// warning; and its start. The changes and the start wait for [`RUN_MESSAGE`].
     Done(Option<String>),
     Late(String),
     Failed(RestoreFailure),
@@ -108,6 +110,14 @@ impl Report {
             &stored::encode(self, StorageFormat::V1).map_err(io::Error::other)?,
             None,
         )?)
+    }
+
+    /// Sends this report, and waits for the permission to go on.
+    fn send_and_wait(&self, parent: &OwnedFd) -> io::Result<()> {
+        self.send(parent)?;
+        let mut message = [0; RUN_MESSAGE.len()];
+        fds::receive(parent.as_fd(), &mut message)?;
+        if message == RUN_MESSAGE { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
     }
 
     /// Returns the warning that comes with a success, if any.
@@ -163,9 +173,13 @@ impl Resumption<'_> {
         output_dir: &Path,
         signals: &mut ParentSignals,
     ) -> Result<(RunningProgram, [OutputWriter; 2]), ResumeError> {
+        let (began, helpers) = (Instant::now(), self.start_helpers()?);
+        if self.rollback.is_some() {
+            self.supervise_rollback(&helpers.restorer, signals, began).await?;
+        }
         let (restorer, program) = tokio::select! {
-            restored = self.restore() => restored?,
-            error = self.interruption(signals) => return Err(error),
+            restored = self.wait_for_tree(helpers) => restored?,
+            error = self.interruption(signals, began) => return Err(error),
         };
         let lost = |why: &str| {
             ResumeError::Ended(AttemptEnd::Lost {
@@ -185,13 +199,35 @@ impl Resumption<'_> {
                 Err(ResumeError::Failed(failure)) => Err(lost(&failure.reason)),
                 Err(_) => Err(lost("its restorer has sent an invalid report")),
             },
-            _ = self.interruption(signals) => Err(lost("that was interrupted")),
+            _ = self.interruption(signals, Instant::now()) => Err(lost("that was interrupted")),
         }
     }
 
-    /// Waits for a reason to give up.
-    async fn interruption(&self, signals: &mut ParentSignals) -> ResumeError {
-        let (limit, began) = (transfer_timeout(self.launch), Instant::now());
+    /// Waits until the outputs have gone back. An interruption lets the changes end, or a file could be left half rewritten.
+    async fn supervise_rollback(
+        &self,
+        restorer: &Link,
+        signals: &mut ParentSignals,
+        began: Instant,
+    ) -> Result<(), ResumeError> {
+        tokio::select! {
+            checked = Report::receive(restorer) => drop(checked?),
+            error = self.interruption(signals, began) => return Err(error),
+        }
+        restorer.send(RUN_MESSAGE, None).map_err(io::Error::from)?;
+        tokio::select! {
+            changed = Report::receive(restorer) => changed.map(drop),
+            error = self.interruption(signals, began) => {
+                // The owner can stop the restorer.
+                let _ = timeout(TRANSFER_TIMEOUT_MIN, Report::receive(restorer)).await;
+                Err(error)
+            }
+        }
+    }
+
+    /// Waits for a reason to give up what `began` then.
+    async fn interruption(&self, signals: &mut ParentSignals, began: Instant) -> ResumeError {
+        let limit = transfer_timeout(self.launch);
         while signals.shutdown_end().await.is_none() {
             if self.record.is_stop_requested() {
                 let end = self.record.requested_attempt_end();
@@ -207,8 +243,7 @@ impl Resumption<'_> {
         ResumeError::Interrupted
     }
 
-    /// Returns the complete tree, which is still stopped, and the link to its restorer.
-    async fn restore(&self) -> Result<(Link, RunningProgram), ResumeError> {
+    fn start_helpers(&self) -> io::Result<Helpers> {
         if self.record.is_stored_script_used()? {
             // A reboot has emptied the run directory.
             AttemptScript::of(self.launch).map_or(Ok(()), |script| script.write_copy())?;
@@ -249,7 +284,12 @@ impl Resumption<'_> {
             let failure = |error| Report::Failed(RestoreFailure::of(&error, self.guessed, kept.as_deref()));
             restored.unwrap_or_else(failure).send(parent)
         })?;
-        drop(to_restorer);
+        Ok(Helpers { restorer, builder, builder_pid, outputs: [out, err] })
+    }
+
+    /// Returns the complete tree, which is still stopped.
+    async fn wait_for_tree(&self, helpers: Helpers) -> Result<(Link, RunningProgram), ResumeError> {
+        let Helpers { restorer, builder, builder_pid, outputs } = helpers;
         let restore_warning = Report::receive(&restorer).await?;
         let pid =
             builder.receive().await.and_then(|(bytes, _)| bytes.try_into().ok()).map(u32::from_ne_bytes);
@@ -260,11 +300,11 @@ impl Resumption<'_> {
         let started = StartedProcess {
             is_resumed: true,
             restore_warning,
-            ..StartedProcess::below(self.parent, &program, owner.uid, self.cgroup)
+            ..StartedProcess::below(self.parent, &program, self.launch.owner.uid, self.cgroup)
         };
         Ok((
             restorer,
-            RunningProgram { started, outputs: register_outputs([out, err])?, deadline: None, gate: None },
+            RunningProgram { started, outputs: register_outputs(outputs)?, deadline: None, gate: None },
         ))
     }
 
@@ -294,7 +334,7 @@ impl Resumption<'_> {
         }
         if let Some(rollback) = self.rollback.zip(guard) {
             // Every user can read a warning, so it names no file.
-            self.roll_back(&mut checkpoint, rollback, |suffix| {
+            self.roll_back(&mut checkpoint, rollback, parent, |suffix| {
                 *kept = Some(format!(
                     "its outputs have gone back, and their later content is in files that end with .{suffix}"
                 ));
@@ -306,12 +346,7 @@ impl Resumption<'_> {
         let mark = procfs::parent_and_start(restored.program)
             .map(|(_, ticks)| RunMark::new(restored.program.get(), ticks));
         let warning = restored.warning().into_iter().chain(kept.clone()).join("; ");
-        Report::Done((!warning.is_empty()).then(|| shorten_reason(&warning))).send(parent)?;
-        let mut message = [0; RUN_MESSAGE.len()];
-        fds::receive(parent.as_fd(), &mut message).map_err(io::Error::from)?;
-        if message != RUN_MESSAGE {
-            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
-        }
+        Report::Done((!warning.is_empty()).then(|| shorten_reason(&warning))).send_and_wait(parent)?;
         restored.resume(mark).map(|()| Report::Done(None))
     }
 
@@ -320,6 +355,7 @@ impl Resumption<'_> {
         &self,
         checkpoint: &mut CheckpointFile,
         (pending, guard): (&PendingRollback, OpenGuard),
+        parent: &OwnedFd,
         on_kept: impl FnOnce(&str),
     ) -> Result<(), RestoreError> {
         let rollback = Rollback {
@@ -327,11 +363,13 @@ impl Resumption<'_> {
             is_private: &|path| {
                 TaskDirectory::of(self.launch).is_some_and(|directory| directory.contains(path))
             },
+            before_changes: &|| Report::Done(None).send_and_wait(parent),
             guard,
             ended_at: UNIX_EPOCH + Duration::from_millis(pending.gone_unix_ms),
             is_agreed: self.guessed == GuessedFiles::OmitReported(SHARED_OUTPUTS_RECEIPT),
         };
-        rollback.apply(checkpoint, on_kept)
+        rollback.apply(checkpoint, on_kept)?;
+        Ok(Report::Done(None).send(parent)?)
     }
 
     fn credentials(&self) -> Credentials {
@@ -344,7 +382,7 @@ impl Resumption<'_> {
         &self,
         mut kept: Vec<RawFd>,
         work: impl FnOnce(&OwnedFd) -> io::Result<()>,
-    ) -> io::Result<(Link, machine::pid::LocalPid)> {
+    ) -> io::Result<(Link, LocalPid)> {
         let (socket, childs_end) = fds::socket_pair()?;
         kept.extend([0, 1, 2, childs_end.as_raw_fd()]);
         let child = || {
@@ -358,6 +396,14 @@ impl Resumption<'_> {
         let pid = fork_child(|| i32::from(child().is_err())).map_err(io::Error::other)?;
         Ok((Link::new(socket)?, pid))
     }
+}
+
+/// The two processes that restore a tree, and the pipes from which its output is read.
+struct Helpers {
+    restorer: Link,
+    builder: Link,
+    builder_pid: LocalPid,
+    outputs: [OwnedFd; 2],
 }
 
 /// The files from which a suspended attempt is restored.

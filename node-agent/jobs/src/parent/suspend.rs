@@ -311,7 +311,7 @@ pub(super) fn transfer_timeout(launch: &Launch) -> Option<Duration> {
     launch.time_limit_ms.map(|ms| Duration::from_millis(ms).max(TRANSFER_TIMEOUT_MIN))
 }
 
-const TRANSFER_TIMEOUT_MIN: Duration = Duration::from_secs(600);
+pub(super) const TRANSFER_TIMEOUT_MIN: Duration = Duration::from_secs(600);
 
 /// The memory from which frozen processes keep a part of their reservation.
 const KEPT_BYTES_MIN: u64 = 16 << 20;

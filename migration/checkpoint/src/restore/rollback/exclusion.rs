@@ -3,7 +3,6 @@
 use std::fs::{File, Metadata};
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::fs::MetadataExt;
 
 use machine::file_system::{Capability, FileSystem};
 use machine::sys::lease;
@@ -12,50 +11,48 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use rustix::fs::{FlockOperation, OFlags, flock};
 
-use super::OpenGuard;
+use super::guard::{Hold, OpenGuard};
 use crate::description::Lock;
 
-/// Lets `change` work on the file `found`, which must be as it was when it was found. Returns it, open for writing and locked.
-/// `change` must call its second argument whenever it makes progress.
-///
-/// Only a lock reaches the other clients of a file server. Without locks, their writes and the program's own can overwrite
-/// each other anyway.
-pub(super) fn change_alone(
-    found: &PathFd,
-    guard: &OpenGuard,
-    change: impl FnOnce(&File, &dyn Fn()) -> io::Result<()>,
-) -> io::Result<File> {
-    let (open, system) = (|access| found.reopen(access | OFlags::NONBLOCK), FileSystem::of_file(found));
-    let is_local = system.has(Capability::LocalDirectories);
-    // FUSE can have an inode for each name.
-    if !is_local && !system.is_network() && found.metadata().nlink() > 1 {
-        return Err(io::Error::other(
-            "other programs could write to it by its other names; remove those until the job runs",
-        ));
-    }
-    let hold = guard.hold(&open(OFlags::RDONLY)?)?;
-    let file = open(OFlags::WRONLY)?;
-    let is_leased = !hold.delays_opens && is_local && lease::take_write_lease(file.as_fd()).is_ok();
-    if !hold.delays_opens && !is_leased {
-        return Err(io::Error::other(
-            "without fanotify, it must be a local file of yours that no program has open",
-        ));
-    }
-    lock(&file, system)?;
-    let version = |file: &Metadata| (file.len(), file.modified().ok());
-    if version(&file.metadata()?) != version(found.metadata()) {
-        return Err(io::Error::other("another program is writing to it"));
-    }
-    change(&file, &|| hold.renew())?;
-    if is_leased {
-        lease::release(file.as_fd());
-    }
-    Ok(file)
+/// An output that no other program is known to use.
+pub(super) struct Exclusion<'a> {
+    /// Open for writing, and locked.
+    pub(super) file: File,
+    /// Whether no other program can write to it. That cannot be known on a file server.
+    pub(super) is_complete: bool,
+    hold: Hold<'a>,
 }
 
-/// Fails if [`change_alone`] would fail now.
-pub(super) fn check_unused(found: &PathFd, guard: &OpenGuard) -> io::Result<()> {
-    change_alone(found, guard, |_, _| Ok(())).map(drop)
+impl<'a> Exclusion<'a> {
+    /// Fails if the file has a writer or a lock, or is not as it was when it was found.
+    pub(super) fn take(found: &PathFd, guard: &'a OpenGuard) -> io::Result<Exclusion<'a>> {
+        let (open, system) = (|access| found.reopen(access | OFlags::NONBLOCK), FileSystem::of_file(found));
+        let hold = guard.hold(&open(OFlags::RDONLY)?)?;
+        let file = open(OFlags::WRONLY)?;
+        let is_complete = hold.is_complete
+            || system.has(Capability::LocalDirectories) && lease::take_write_lease(file.as_fd()).is_ok();
+        lock(&file, system)?;
+        let version = |file: &Metadata| (file.len(), file.modified().ok());
+        if version(&file.metadata()?) != version(found.metadata()) {
+            return Err(io::Error::other("another program is writing to it"));
+        }
+        Ok(Exclusion { file, is_complete, hold })
+    }
+
+    pub(super) fn require_complete(self) -> io::Result<Exclusion<'a>> {
+        if self.is_complete { Ok(self) } else { Err(io::Error::other("another program has opened it")) }
+    }
+
+    /// Must be called whenever the work on the file makes progress.
+    pub(super) fn renew(&self) {
+        self.hold.renew();
+    }
+
+    /// Lets other programs open the file. It stays locked.
+    pub(super) fn release(self) -> File {
+        lease::release(self.file.as_fd());
+        self.file
+    }
 }
 
 /// Takes both kinds of locks, as far as the file system has them. They last until the file is closed.

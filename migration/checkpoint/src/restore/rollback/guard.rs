@@ -1,5 +1,5 @@
 //! A root process that keeps other programs on this machine from opening a file, which a lease cannot do for one that has a
-//! reader, is on a server or is another user's.
+//! reader or is another user's.
 //!
 //! fanotify makes every `open` of the inode wait, by any name, until the group is closed. The user can neither stop this
 //! process nor get the group, so the others wait for [`HOLD_TIMEOUT_S`] at most if the client makes no progress.
@@ -33,8 +33,9 @@ pub struct OpenGuard {
 /// The caller is killed rather than left to change a file after the other programs have stopped waiting.
 pub(super) struct Hold<'a> {
     guard: &'a OpenGuard,
-    /// This is false without fanotify. The hold then only keeps the caller from outlasting a lease.
-    pub(super) delays_opens: bool,
+    /// Whether the file has no writer and can get none, which needs fanotify and a local file. Otherwise the hold only keeps
+    /// the caller from outlasting a lease.
+    pub(super) is_complete: bool,
 }
 
 impl OpenGuard {
@@ -53,13 +54,13 @@ impl OpenGuard {
         Ok(OpenGuard { socket, pid })
     }
 
-    /// Makes the opens of other programs wait. Fails if a program has the file open for writing already, so `file` must be
+    /// Makes the opens of other programs wait. Fails if one on this machine has the file open for writing, so `file` must be
     /// open only for reading.
     pub(super) fn hold(&self, file: &File) -> io::Result<Hold<'_>> {
         let reply = self.request(HOLD, Some(file.as_fd()))?;
-        let hold = Hold { guard: self, delays_opens: reply == DONE };
+        let hold = Hold { guard: self, is_complete: reply == DONE };
         match &reply[..] {
-            DONE | UNAVAILABLE => Ok(hold),
+            DONE | INCOMPLETE => Ok(hold),
             error => Err(io::Error::other(String::from_utf8_lossy(error))),
         }
     }
@@ -77,7 +78,7 @@ impl OpenGuard {
 impl Hold<'_> {
     /// Restarts the timeout. The kernel does not do that for a lease.
     pub(super) fn renew(&self) {
-        if self.delays_opens {
+        if self.is_complete {
             let _ = self.guard.request(RENEW, None);
         }
     }
@@ -105,7 +106,7 @@ fn serve(socket: BorrowedFd<'_>, user: &Credentials, client: u32) -> io::Result<
         let mut reply = DONE.to_vec();
         match (request, file) {
             ([HOLD], Some(file)) => match block_opens(&file.into(), user) {
-                Ok(None) => reply = UNAVAILABLE.to_vec(),
+                Ok(None) => reply = INCOMPLETE.to_vec(),
                 Ok(blocking) => group = blocking,
                 Err(error) => reply = error.to_string().into_bytes(),
             },
@@ -143,19 +144,20 @@ fn await_request(socket: BorrowedFd<'_>, group: Option<&OwnedFd>, user: &Credent
     false
 }
 
+/// Returns the group that blocks them, if it is certain that the file has no writer.
 fn block_opens(file: &File, user: &Credentials) -> io::Result<Option<OwnedFd>> {
     // A file server may refuse root.
+    let (metadata, system) = user.run_as(|| Ok((file.metadata()?, FileSystem::of_file(file))))?;
     let mark =
         |group: &OwnedFd| user.run_as(|| Ok(fanotify::block_opens(group.as_fd(), file.as_fd())?)).is_ok();
-    let Some(group) = fanotify::create_group().ok().filter(mark) else { return Ok(None) };
-    let (metadata, system) = user.run_as(|| Ok((file.metadata()?, FileSystem::of_file(file))))?;
-    // A lease also shows the writers that are still in `open`, or in another PID namespace.
-    let by_lease = system.has(Capability::LocalDirectories).then(|| lease::has_writers(file.as_fd()).ok());
-    if by_lease.flatten().unwrap_or_else(|| has_writer(&metadata, |pid| may_write(pid, &metadata, user.uid)))
-    {
+    let is_local = system.has(Capability::LocalDirectories);
+    let group = is_local.then(fanotify::create_group).and_then(Result::ok).filter(mark);
+    // Only a lease shows the writers that are still in `open`, or in another PID namespace.
+    let by_lease = group.as_ref().and_then(|_| lease::has_writers(file.as_fd()).ok());
+    if by_lease.unwrap_or_else(|| has_writer(&metadata, |pid| may_write(pid, &metadata, user.uid))) {
         return Err(io::Error::other("another program has it open for writing"));
     }
-    Ok(Some(group))
+    Ok(by_lease.and(group))
 }
 
 /// Returns false for a process of a user who cannot write the file. Such a user must not be able to slow down the search.
@@ -171,7 +173,7 @@ const RELEASE: u8 = b'r';
 
 /// Any other reply is the text of an error.
 const DONE: &[u8] = b"done";
-const UNAVAILABLE: &[u8] = b"unavailable";
+const INCOMPLETE: &[u8] = b"incomplete";
 const REPLY_BYTES_MAX: usize = 256;
 
 /// The process dies if a hold is not renewed for this time, after which the kernel breaks a lease too.
@@ -189,7 +191,7 @@ mod tests {
     use nix::fcntl::{FcntlArg, fcntl};
     use rustix::fs::{FlockOperation, flock};
 
-    use super::super::exclusion::change_alone;
+    use super::super::exclusion::Exclusion;
     use super::*;
     use crate::description::Lock;
 
@@ -199,17 +201,19 @@ mod tests {
         let (path, link) = (dir.path().join("out"), dir.path().join("link"));
         fs::write(&path, "kept later").and_then(|()| fs::hard_link(&path, &link)).unwrap();
         let (found, _other, mut appender) = (PathFd::locate(&path).unwrap(), other(&path), None);
-        let changed = change_alone(&found, guard, |file, _| {
-            let child = Command::new("sh").args(["-c", "printf ' other' >>$0"]).arg(&link).spawn()?;
-            let pid = LocalPid::new(appender.insert(child).id());
-            let is_append = |call: procfs::BlockedCall| {
-                call.nr.cast_signed() == libc::SYS_openat && call.args[2] & libc::O_APPEND as u64 != 0
-            };
-            while !procfs::BlockedCall::read(pid, pid).is_some_and(is_append) && !procfs::has_exited(pid) {
-                std::thread::yield_now();
-            }
-            file.set_len(4)
-        });
+        let changed =
+            Exclusion::take(&found, guard).and_then(Exclusion::require_complete).and_then(|alone| {
+                let child = Command::new("sh").args(["-c", "printf ' other' >>$0"]).arg(&link).spawn()?;
+                let pid = LocalPid::new(appender.insert(child).id());
+                let is_append = |call: procfs::BlockedCall| {
+                    call.nr.cast_signed() == libc::SYS_openat && call.args[2] & libc::O_APPEND as u64 != 0
+                };
+                while !procfs::BlockedCall::read(pid, pid).is_some_and(is_append) && !procfs::has_exited(pid)
+                {
+                    std::thread::yield_now();
+                }
+                alone.file.set_len(4)
+            });
         if let Some(mut child) = appender {
             assert!(child.wait().unwrap().success());
         }

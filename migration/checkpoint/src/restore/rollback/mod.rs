@@ -4,32 +4,29 @@
 
 mod exclusion;
 mod guard;
+mod output;
 mod writers;
 
-use std::cell::Cell;
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File, Metadata, Permissions};
-use std::io::{self, Seek, SeekFrom};
+use std::fs::{self, Metadata};
+use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use itertools::Itertools;
-use machine::user_files::{self, PathFd};
-use rustix::fs::{Mode, OFlags};
+use machine::user_files::PathFd;
 
 pub use self::guard::OpenGuard;
+use self::output::{Output, copy_aside};
 use super::files::{FileState, file_error};
 use super::{RestoreError, locks};
-use crate::content::{self, ContentIndex, Store};
-use crate::description::{
-    AreaOwner, Description, FileKind, Fingerprint, Object, OpenFile, SavedFile, Writes,
-};
+use crate::description::{Description, FileKind, Object, OpenFile, SavedFile, Writes};
 use crate::file::CheckpointFile;
 use crate::fingerprint;
-use crate::ownership::{group_of, is_own, set_group_and_mode};
+use crate::ownership::is_own;
 
 /// A request to take a tree's outputs back.
 #[derive(derive_more::Debug)]
@@ -40,22 +37,15 @@ pub struct Rollback<'a> {
     /// Returns whether an output is in the tree's own directory, where the tree could mistake a kept file for its work.
     #[debug(skip)]
     pub is_private: &'a dyn Fn(&Path) -> bool,
+    /// Is called before the first change. Files that belong together can come apart if the caller is killed after that.
+    #[debug(skip)]
+    pub before_changes: &'a dyn Fn() -> io::Result<()>,
     /// Keeps other programs away from the outputs.
     pub guard: OpenGuard,
     /// A time after which the tree has not written.
     pub ended_at: SystemTime,
     /// Whether the user has agreed to take back the outputs that may hold another program's work.
     pub is_agreed: bool,
-}
-
-/// An output that differs from the saved one.
-#[derive(Clone, Copy)]
-struct Output<'a> {
-    index: usize,
-    saved: &'a SavedFile,
-    fingerprint: Fingerprint,
-    /// Whether only the bytes at its end are new.
-    has_grown: bool,
 }
 
 /// What has happened to a tree's files since its checkpoint.
@@ -92,12 +82,10 @@ impl Rollback<'_> {
         }
         locks::check_uncontested(tree)?;
         checkpoint.verify(|_| {})?;
-        for path in changes.outputs.iter().map(|output| output.saved.path.as_path()) {
-            let found =
-                PathFd::locate(path).ok().filter(|found| found.metadata().is_file() && !path.is_symlink());
-            let refuse = |found| exclusion::check_unused(found, &self.guard);
-            found.iter().try_for_each(refuse).map_err(file_error("take back", path))?;
+        for output in &changes.outputs {
+            output.check(tree, &self.guard).map_err(file_error("take back", output.saved.path.as_path()))?;
         }
+        (self.before_changes)()?;
         let extension = format!("cut-{}", machine::clock::unix_ms());
         let outputs = changes.outputs.iter().map(|output| output.saved.path.as_path());
         let changed = outputs.chain(changes.journals.iter().map(PathBuf::as_path));
@@ -212,8 +200,8 @@ impl Changes<'_> {
         }
         let cut = self.outputs.iter().try_for_each(|output| {
             let path = output.saved.path.as_path();
-            let cut = output.cut(checkpoint, &asides[path], !is_private(path), guard);
-            cut.and_then(|file| output.finish(&file)).map_err(file_error("take back", path))
+            let aside = (asides[path].as_path(), !is_private(path));
+            output.take_back(checkpoint, aside, guard).map_err(file_error("take back", path))
         });
         // A failure must not leave an unchanged database without its journal.
         for journal in self.journals.iter().filter(|_| cut.is_err()) {
@@ -226,88 +214,6 @@ impl Changes<'_> {
             .filter(|(path, _)| is_private(path))
             .for_each(|(_, aside)| drop(fs::remove_file(aside)));
         cut
-    }
-}
-
-impl Output<'_> {
-    /// Gives the output its saved content, once the file `aside` has what that removes, if it `keeps_rest`.
-    fn cut(
-        &self,
-        checkpoint: &CheckpointFile,
-        aside: &Path,
-        keeps_rest: bool,
-        guard: &OpenGuard,
-    ) -> io::Result<File> {
-        let tree = &checkpoint.description;
-        let (path, size) = (self.saved.path.as_path(), self.fingerprint.size);
-        let mode = tree.owners.get(&self.saved.path).map_or(PRIVATE_MODE, |owner| owner.mode & 0o777);
-        let is_only_output = |found: &Metadata| {
-            found.is_file() && (found.nlink() == 1 || tree.inodes.get(self.index) == Some(&found.ino()))
-        };
-        let is_changed = Cell::new(false);
-        let cut_back = |file: &File, on_progress: &dyn Fn()| {
-            is_changed.set(true);
-            if self.has_grown { file.set_len(size) } else { self.rewrite(checkpoint, file, on_progress) }
-        };
-        let recreate =
-            || create(path, mode).and_then(|file| self.rewrite(checkpoint, &file, &|| {}).map(|()| file));
-        match path.symlink_metadata() {
-            Ok(found) if self.has_grown || is_only_output(&found) => {
-                let found = tree.pin(path, true).map_err(|state| io::Error::other(state.describe(path)))?;
-                if keeps_rest {
-                    copy_aside(&found, if self.has_grown { size } else { 0 }, aside).map_err(|error| {
-                        io::Error::other(format!(
-                            "cannot keep its later content in {}: {error}",
-                            aside.display()
-                        ))
-                    })?;
-                }
-                exclusion::change_alone(&found, guard, cut_back).inspect_err(|_| {
-                    if !is_changed.get() {
-                        let _ = fs::remove_file(aside);
-                    }
-                })
-            }
-            // A link leads to a file that must keep its content.
-            Ok(_) => fs::rename(path, aside).and_then(|()| recreate()),
-            Err(_) => recreate(),
-        }
-    }
-
-    fn rewrite(&self, checkpoint: &CheckpointFile, file: &File, on_progress: &dyn Fn()) -> io::Result<()> {
-        // The copy omits the file's holes.
-        file.set_len(0).and_then(|()| file.set_len(self.fingerprint.size))?;
-        let (tree, own) = (&checkpoint.description, AreaOwner::File(self.index));
-        let (index, store) = (ContentIndex::new(&tree.areas), Store::File(file.try_clone()?));
-        let copy = |offset, block: &mut [u8]| {
-            let mut is_needed = false;
-            index.for_each_part(offset, block, |owner, _, _| {
-                is_needed |= owner == own;
-                io::Result::Ok(())
-            })?;
-            if is_needed {
-                checkpoint.read_block(offset, block)?;
-                let write = |owner, start, part: &mut [u8]| {
-                    if owner == own { store.write(start, part) } else { Ok(()) }
-                };
-                index.for_each_part(offset, block, write)?;
-            }
-            Ok::<_, RestoreError>(())
-        };
-        let report = |_| {
-            on_progress();
-            Ok(())
-        };
-        content::for_each_block(tree.content_bytes(), copy, report).map_err(io::Error::other)
-    }
-
-    fn finish(&self, file: &File) -> io::Result<()> {
-        let (seconds, nanoseconds) = self.fingerprint.modified;
-        let since_epoch =
-            Duration::from_secs(seconds.unsigned_abs()) + Duration::from_nanos(nanoseconds.unsigned_abs());
-        // Only the owner may set the time.
-        let _ = file.set_modified(UNIX_EPOCH + since_epoch);
-        file.sync_all()
     }
 }
 
@@ -363,31 +269,6 @@ fn aside_path(path: &Path, extension: &str) -> PathBuf {
     name.push(OsStr::from_bytes(&path.as_os_str().as_bytes()[base.as_os_str().len()..]));
     name.into()
 }
-
-/// Copies a file from `offset` on. Those who can read it can read the copy, which may have their work.
-fn copy_aside(found: &PathFd, offset: u64, aside: &Path) -> io::Result<()> {
-    let mut content = found.reopen(OFlags::RDONLY | OFlags::NONBLOCK)?;
-    content.seek(SeekFrom::Start(offset))?;
-    let mut copy = create(aside, PRIVATE_MODE)?;
-    let mode = found.metadata().mode() & 0o777;
-    io::copy(&mut content, &mut copy)
-        .and_then(|_| PathFd::open_trusted(&machine::procfs::fd_path(&copy)))
-        .and_then(|pinned| set_group_and_mode(&pinned, group_of(found), mode))
-        .and_then(|()| copy.sync_all())
-        .inspect_err(|_| drop(fs::remove_file(aside)))
-}
-
-/// Fails if another program has just taken the name.
-fn create(path: &Path, mode: u32) -> io::Result<File> {
-    let file = user_files::open_output(
-        path,
-        OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL,
-        Mode::RUSR | Mode::WUSR,
-    )?;
-    file.set_permissions(Permissions::from_mode(mode)).map(|()| file)
-}
-
-const PRIVATE_MODE: u32 = 0o600;
 
 /// A file server has another clock, and gets a client's last writes late.
 const CLOCK_MARGIN: Duration = Duration::from_secs(3);
