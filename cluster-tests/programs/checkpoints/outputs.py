@@ -11,6 +11,9 @@ if name == "journal":
     database.executescript("pragma cache_size = 1; create table rows (version, padding)")
     with database:
         database.executemany("insert into rows values (0, ?)", [[bytes(500)]] * 2000)
+elif name == "mount/database":
+    database = sqlite3.connect(name)
+    database.execute("select * from rows").fetchall()
 else:
     modes = {"foreign": "r+b", "common": "ab", "rotated": "ab"}
     file = os.open(name, os.O_WRONLY) if name in ("large", "patched", "mount/slow") else name
@@ -32,6 +35,9 @@ if name == "journal":
     with database:
         database.execute("update rows set version = 1")
     database.execute("update rows set version = 2")
+elif name == "mount/database":
+    with database:
+        database.execute("update rows set version = 1 where rowid = 1")
 elif name == "link":
     with open("target", "w") as target:
         target.write("precious")

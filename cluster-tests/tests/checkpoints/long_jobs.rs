@@ -253,11 +253,10 @@ pub(super) fn on_a_file_server() {
     let lab = cluster(1, NO_BALANCING);
     let shell = Shell::on_disk(&lab, "server");
     shell.write("outputs.py", include_str!("../../programs/checkpoints/outputs.py"));
-    shell.run(
-        "sh -ec 'mkdir exported mount; head -c 300000 /dev/zero >exported/slow; truncate -s 65M patched'",
-    );
+    shell.write("prepare", PREPARE_SERVER);
+    shell.run("sh -e prepare");
     run_as(User::Root, &shell, "mknod /dev/fuse c 10 229; bindfs --write-rate=100k exported mount");
-    let ids @ [late, slow, patched] = &["mount/late", "mount/slow", "patched"]
+    let ids @ [late, slow, database, patched] = &["mount/late", "mount/slow", "mount/database", "patched"]
         .map(|case| shell.submit(&format!("--cpus 0 --checkpoint-every 1h -- python3 outputs.py {case}")));
     for id in ids {
         wait_until(&lab, "a checkpoint", || outlook(&shell, id)["power_cut"]["survives"] == true);
@@ -270,15 +269,26 @@ pub(super) fn on_a_file_server() {
     for id in ids {
         lab.node(1).run(&["sh", "-c", &format!("kill -9 {}", parent_of(&lab, id))]).unwrap();
     }
+    let when_exists = |pattern: &str, then: &str| {
+        shell.run(&format!("sh -ec 'until test -e exported/{pattern}; do sleep 0.02; done; {then}'"))
+    };
 
-    wait_until(&lab, "the copy", || attempt(&shell, "sh -c 'test -e exported/slow.cut-*.new'").code == 0);
-    shell.run(&format!("homing cancel {slow}"));
-    wait_for_state(&lab, slow, "cancelled");
-    wait_until(&lab, "its end", || attempt(&shell, "sh -c 'test -e exported/slow.cut-*.new'").code != 0);
-    let ends = "sh -c 'tail -qc +300001 exported/slow exported/slow.cut-*'";
-    assert_eq!(shell.run(ends), "early\nearly\nlater");
+    when_exists("slow.cut-*.new", "mv mount/slow mount/slow.1; echo rerun >mount/slow");
+    wait_for_note(&lab, slow, "another program has just changed it");
+    assert_eq!(shell.run("sh -c 'cat exported/slow; tail -c 6 exported/slow.1'"), "rerun\nlater");
+    wait_for_note(&lab, patched, "it has changed before its end");
 
-    wait_for_note(&lab, patched, "patched has changed");
+    wait_for_note(&lab, database, "is a database");
+    let inode = shell.run("stat -c %i exported/database");
+    assert_fails(&shell, &format!("homing resume {database}"), 6, "is a database");
+    let _resume = shell.start(&format!("homing resume {database}"));
+    when_exists("database.cut-*[0-9]", &format!("homing cancel {database}"));
+    shell.wait(database);
+    let versions = "import sqlite3, sys\nfor name in sys.argv[1:]:
+        print(*sqlite3.connect(name).execute('select sum(version), count(*) from rows'))";
+    let versions = shell.run(&format!("python3 -c \"{versions}\" exported/database exported/database.cut-*"));
+    assert_eq!((&*versions, shell.run("stat -c %i exported/database")), ("(0, 300)\n(1, 300)", inode));
+
     wait_for_event(&shell, &format!("job {late} continues"));
     shell.stop();
     assert_eq!(writer.finish(wait_timeout()).unwrap().code, 0);
@@ -345,6 +355,13 @@ udp = socket.socket(type=socket.SOCK_DGRAM)
 signal.pthread_sigmask(signal.SIG_BLOCK, [15])
 print(os.getpid(), file=open('network.pid', 'w'))
 print('by', signal.sigwait([15]).value, end='', file=open('terminated', 'w'))";
+
+/// At the rate of the mount, copying one of the exported files takes about two seconds.
+const PREPARE_SERVER: &str =
+    "mkdir exported mount; yes | head -c 200000 >exported/slow; truncate -s 65M patched
+    python3 -c \"import sqlite3; database = sqlite3.connect('exported/database')
+database.execute('create table rows (version, padding)')
+database.executemany('insert into rows values (0, ?)', [[bytes(500)]] * 300); database.commit()\"";
 
 /// Only the node's own mounts have the new library.
 const UPGRADE: &str = "cd /var/lib/upgrade

@@ -3,11 +3,13 @@
 //! A small file is compared by its content alone, so it may be copied or reinstalled. Reading a large one would take
 //! longer than the checkpoint, so its modification time counts too.
 
+use std::cell::LazyCell;
 use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
 use machine::units::to_usize;
+use migration::travel::shared::next_data_offset;
 
 use crate::content::{self, BLOCK_BYTES};
 use crate::description::{Fingerprint, Writes};
@@ -71,14 +73,23 @@ pub(crate) fn changed_unix_ms(file: &Metadata) -> i64 {
 fn digest_of(file: &File, size: u64, is_whole: bool) -> io::Result<u64> {
     let end = if is_whole { size } else { size.min(END_BYTES) };
     let (mut buffer, mut sum) = (vec![0; to_usize(BLOCK_BYTES.min(size))], 0_u64);
+    let of_hole = LazyCell::new(|| content::digest(0, &vec![0; to_usize(BLOCK_BYTES)]));
+    // A sparse file can have terabytes of holes.
+    let is_searched = is_whole && size > WHOLE_BYTES_MAX;
+    let mut data_offset = 0;
     for range in [0..end, size.saturating_sub(END_BYTES).max(end)..size] {
         for offset in range.clone().step_by(to_usize(BLOCK_BYTES)) {
-            let block = &mut buffer[..to_usize(BLOCK_BYTES.min(range.end - offset))];
-            file.read_exact_at(block, offset)?;
-            sum = content::digest(
-                offset,
-                [sum, content::digest(0, block)].map(u64::to_le_bytes).as_flattened(),
-            );
+            if is_searched && data_offset <= offset {
+                data_offset = next_data_offset(file, offset).map_or(offset, |next| next.unwrap_or(size));
+            }
+            let of_block = if offset + BLOCK_BYTES <= data_offset.min(size) {
+                *of_hole
+            } else {
+                let block = &mut buffer[..to_usize(BLOCK_BYTES.min(range.end - offset))];
+                file.read_exact_at(block, offset)?;
+                content::digest(0, block)
+            };
+            sum = content::digest(offset, [sum, of_block].map(u64::to_le_bytes).as_flattened());
         }
     }
     Ok(sum)
@@ -97,6 +108,17 @@ mod tests {
     use super::*;
 
     type Change = fn(&File, u64);
+
+    #[test]
+    fn a_hole_has_the_digest_of_zeros() {
+        let (file, size) = (tempfile::tempfile().unwrap(), WHOLE_BYTES_MAX + 1);
+        file.write_all_at(b"x", 9 * BLOCK_BYTES - 1).and_then(|()| file.set_len(size)).unwrap();
+        let sparse = digest_of(&file, size, true).unwrap();
+        for offset in (0..size).step_by(to_usize(BLOCK_BYTES)) {
+            file.write_all_at(&[0], offset).unwrap();
+        }
+        assert_eq!(digest_of(&file, size, true).unwrap(), sparse);
+    }
 
     #[test]
     fn only_an_unchanged_or_extended_file_is_accepted() {

@@ -96,7 +96,7 @@ impl RestoreFailure {
 /// A message of the restorer.
 #[derive(Serialize, Deserialize)]
 enum Report {
-    /// A step has ended: the checks of a rollback and its changes, if there is one; the building of the tree, perhaps with a
+    /// A step has ended: the copies of a rollback and its changes, if there is one; the building of the tree, perhaps with a
     /// warning; and its start. The changes and the start wait for [`RUN_MESSAGE`].
     Done(Option<String>),
     Late(String),
@@ -211,7 +211,7 @@ impl Resumption<'_> {
         began: Instant,
     ) -> Result<(), ResumeError> {
         tokio::select! {
-            checked = Report::receive(restorer) => drop(checked?),
+            copied = Report::receive(restorer) => drop(copied?),
             error = self.interruption(signals, began) => return Err(error),
         }
         restorer.send(RUN_MESSAGE, None).map_err(io::Error::from)?;

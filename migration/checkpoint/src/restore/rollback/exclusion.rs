@@ -3,6 +3,8 @@
 use std::fs::{File, Metadata};
 use std::io;
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use machine::file_system::{Capability, FileSystem};
 use machine::sys::lease;
@@ -13,6 +15,23 @@ use rustix::fs::{FlockOperation, OFlags, flock};
 
 use super::guard::{Hold, OpenGuard};
 use crate::description::Lock;
+use crate::fingerprint;
+
+/// The inode, size and modification time of a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Version(u64, u64, (i64, i64));
+
+impl Version {
+    pub(super) fn at(path: &Path) -> Option<Version> {
+        path.symlink_metadata().ok().as_ref().map(Version::from)
+    }
+}
+
+impl From<&Metadata> for Version {
+    fn from(file: &Metadata) -> Version {
+        Version(file.ino(), file.len(), fingerprint::modified(file))
+    }
+}
 
 /// An output that no other program is known to use.
 pub(super) struct Exclusion<'a> {
@@ -20,6 +39,7 @@ pub(super) struct Exclusion<'a> {
     pub(super) file: File,
     /// Whether no other program can write to it. That cannot be known on a file server.
     pub(super) is_complete: bool,
+    is_leased: bool,
     hold: Hold<'a>,
 }
 
@@ -29,28 +49,29 @@ impl<'a> Exclusion<'a> {
         let (open, system) = (|access| found.reopen(access | OFlags::NONBLOCK), FileSystem::of_file(found));
         let hold = guard.hold(&open(OFlags::RDONLY)?)?;
         let file = open(OFlags::WRONLY)?;
-        let is_complete = hold.is_complete
-            || system.has(Capability::LocalDirectories) && lease::take_write_lease(file.as_fd()).is_ok();
+        let is_leased = !hold.is_complete
+            && system.has(Capability::LocalDirectories)
+            && lease::take_write_lease(file.as_fd()).is_ok();
         lock(&file, system)?;
-        let version = |file: &Metadata| (file.len(), file.modified().ok());
-        if version(&file.metadata()?) != version(found.metadata()) {
+        if Version::from(&file.metadata()?) != found.metadata().into() {
             return Err(io::Error::other("another program is writing to it"));
         }
-        Ok(Exclusion { file, is_complete, hold })
-    }
-
-    pub(super) fn require_complete(self) -> io::Result<Exclusion<'a>> {
-        if self.is_complete { Ok(self) } else { Err(io::Error::other("another program has opened it")) }
+        Ok(Exclusion { file, is_complete: hold.is_complete || is_leased, is_leased, hold })
     }
 
     /// Must be called whenever the work on the file makes progress.
     pub(super) fn renew(&self) {
-        self.hold.renew();
+        // The kernel breaks a lease on time, whatever the progress.
+        if !self.is_leased {
+            self.hold.renew();
+        }
     }
 
     /// Lets other programs open the file. It stays locked.
     pub(super) fn release(self) -> File {
-        lease::release(self.file.as_fd());
+        if self.is_leased {
+            lease::release(self.file.as_fd());
+        }
         self.file
     }
 }

@@ -76,11 +76,9 @@ impl OpenGuard {
 }
 
 impl Hold<'_> {
-    /// Restarts the timeout. The kernel does not do that for a lease.
+    /// Restarts the timeout.
     pub(super) fn renew(&self) {
-        if self.is_complete {
-            let _ = self.guard.request(RENEW, None);
-        }
+        let _ = self.guard.request(RENEW, None);
     }
 }
 
@@ -201,19 +199,18 @@ mod tests {
         let (path, link) = (dir.path().join("out"), dir.path().join("link"));
         fs::write(&path, "kept later").and_then(|()| fs::hard_link(&path, &link)).unwrap();
         let (found, _other, mut appender) = (PathFd::locate(&path).unwrap(), other(&path), None);
-        let changed =
-            Exclusion::take(&found, guard).and_then(Exclusion::require_complete).and_then(|alone| {
-                let child = Command::new("sh").args(["-c", "printf ' other' >>$0"]).arg(&link).spawn()?;
-                let pid = LocalPid::new(appender.insert(child).id());
-                let is_append = |call: procfs::BlockedCall| {
-                    call.nr.cast_signed() == libc::SYS_openat && call.args[2] & libc::O_APPEND as u64 != 0
-                };
-                while !procfs::BlockedCall::read(pid, pid).is_some_and(is_append) && !procfs::has_exited(pid)
-                {
-                    std::thread::yield_now();
-                }
-                alone.file.set_len(4)
-            });
+        let changed = Exclusion::take(&found, guard).and_then(|alone| {
+            assert!(alone.is_complete);
+            let child = Command::new("sh").args(["-c", "printf ' other' >>$0"]).arg(&link).spawn()?;
+            let pid = LocalPid::new(appender.insert(child).id());
+            let is_append = |call: procfs::BlockedCall| {
+                call.nr.cast_signed() == libc::SYS_openat && call.args[2] & libc::O_APPEND as u64 != 0
+            };
+            while !procfs::BlockedCall::read(pid, pid).is_some_and(is_append) && !procfs::has_exited(pid) {
+                std::thread::yield_now();
+            }
+            alone.file.set_len(4)
+        });
         if let Some(mut child) = appender {
             assert!(child.wait().unwrap().success());
         }

@@ -2,12 +2,12 @@
 //!
 //! Nothing records who has written to a file since then. So whatever is taken out of one is kept in a file beside it.
 
+mod draft;
 mod exclusion;
 mod guard;
 mod output;
 mod writers;
 
-use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, Metadata};
 use std::io;
@@ -18,9 +18,10 @@ use std::time::{Duration, SystemTime};
 
 use itertools::Itertools;
 use machine::user_files::PathFd;
+use tempfile::TempPath;
 
 pub use self::guard::OpenGuard;
-use self::output::{Output, copy_aside};
+use self::output::{Output, Plan};
 use super::files::{FileState, file_error};
 use super::{RestoreError, locks};
 use crate::description::{Description, FileKind, Object, OpenFile, SavedFile, Writes};
@@ -56,6 +57,15 @@ struct Changes<'a> {
     logs: Vec<usize>,
     /// The indices of the large outputs that differ only in their time. An earlier try may have cut them.
     touched: Vec<usize>,
+    /// An output that cannot go back, because it has no copy.
+    irreversible: Option<&'a Path>,
+}
+
+/// The copies for a rollback. Making them takes most of its time and room, and changes nothing.
+struct Copies<'a> {
+    outputs: Vec<Plan<'a>>,
+    /// The unchanged databases whose journals go back, and the names for them. A journal is useless without its database.
+    databases: Vec<(TempPath, PathBuf)>,
 }
 
 impl Rollback<'_> {
@@ -76,23 +86,26 @@ impl Rollback<'_> {
             return Err(file_error("enter", missing)(io::ErrorKind::NotFound.into()));
         }
         let changes = self.find_changes(tree);
+        if let Some(path) = changes.irreversible {
+            let why = "it has changed before its end, and the checkpoint has no copy of it; requeue the job";
+            return Err(file_error("take back", path)(io::Error::other(why)));
+        }
         let doubts = self.doubts(tree, &changes);
         if !doubts.is_empty() && !self.is_agreed {
             return Err(RestoreError::SharedOutputs(doubts));
         }
         locks::check_uncontested(tree)?;
         checkpoint.verify(|_| {})?;
-        for output in &changes.outputs {
-            output.check(tree, &self.guard).map_err(file_error("take back", output.saved.path.as_path()))?;
-        }
-        (self.before_changes)()?;
         let extension = format!("cut-{}", machine::clock::unix_ms());
-        let outputs = changes.outputs.iter().map(|output| output.saved.path.as_path());
-        let changed = outputs.chain(changes.journals.iter().map(PathBuf::as_path));
-        let asides: HashMap<&Path, PathBuf> =
-            changed.map(|path| (path, aside_path(path, &extension))).collect();
-        let taken_back = changes.take_back(checkpoint, self, (&asides, &extension));
-        if asides.values().any(|aside| aside.symlink_metadata().is_ok()) {
+        let asides: Vec<(&Path, PathBuf)> =
+            changes.paths().map(|path| (path, aside_path(path, &extension))).collect();
+        let copies = self.copy(checkpoint, &changes, &extension)?;
+        (self.before_changes)()?;
+        let taken_back = self.take_back(checkpoint, copies, &changes.journals, &extension);
+        for (_, aside) in asides.iter().filter(|(path, _)| taken_back.is_ok() && (self.is_private)(path)) {
+            let _ = fs::remove_file(aside);
+        }
+        if asides.iter().any(|(_, aside)| aside.symlink_metadata().is_ok()) {
             on_kept(&extension);
         }
         taken_back?;
@@ -109,6 +122,7 @@ impl Rollback<'_> {
 
     fn find_changes<'a>(&self, tree: &'a Description) -> Changes<'a> {
         let (mut outputs, mut logs, mut touched) = (Vec::new(), Vec::new(), Vec::new());
+        let mut irreversible = None;
         for (index, saved) in tree.files.iter().enumerate() {
             let FileKind::Regular { writes, .. } = saved.kind else { continue };
             if writes == Writes::Never {
@@ -120,10 +134,13 @@ impl Rollback<'_> {
                 touched.push(index);
                 continue;
             }
+            if has_changed && writes == Writes::AtEnd && saved.copy.is_none() {
+                irreversible = Some(saved.path.as_path());
+            }
             logs.extend((has_changed && is_log(tree, index)).then_some(index));
             outputs.extend(self.select(index, saved, state));
         }
-        Changes { outputs, journals: later_journals(tree), logs, touched }
+        Changes { outputs, journals: later_journals(tree), logs, touched, irreversible }
     }
 
     fn doubts(&self, tree: &Description, changes: &Changes<'_>) -> Vec<String> {
@@ -177,43 +194,72 @@ impl Rollback<'_> {
         };
         Some(format!("{path} {why}"))
     }
-}
 
-impl Changes<'_> {
-    /// `asides` has the name, with this extension, for the later content of each file.
+    fn copy<'a>(
+        &self,
+        checkpoint: &CheckpointFile,
+        changes: &Changes<'a>,
+        extension: &str,
+    ) -> Result<Copies<'a>, RestoreError> {
+        let plan = |output: &Output<'a>| {
+            let aside = (aside_path(output.path(), extension), !(self.is_private)(output.path()));
+            output.plan(checkpoint, aside, &self.guard).map_err(file_error("take back", output.path()))
+        };
+        let copy_database = |database: &Path| {
+            let aside = aside_path(database, extension);
+            let copy = PathFd::locate(database).and_then(|found| draft::of_later_content(&found, 0, &aside));
+            Ok::<_, RestoreError>((copy.map_err(file_error("create", &aside))?, aside))
+        };
+        let databases = changes.paths().filter_map(locks::database_of).unique();
+        let unchanged = databases.filter(|path| !changes.paths().contains(path) && !(self.is_private)(path));
+        Ok(Copies {
+            outputs: changes.outputs.iter().map(plan).try_collect()?,
+            databases: unchanged.map(copy_database).try_collect()?,
+        })
+    }
+
     fn take_back(
         &self,
         checkpoint: &CheckpointFile,
-        Rollback { is_private, guard, .. }: &Rollback<'_>,
-        (asides, extension): (&HashMap<&Path, PathBuf>, &str),
+        Copies { outputs, databases }: Copies<'_>,
+        journals: &[PathBuf],
+        extension: &str,
     ) -> Result<(), RestoreError> {
-        // A journal is useless without its database.
-        for database in asides.keys().filter_map(|path| locks::database_of(path)).unique() {
-            if !asides.contains_key(database) && !is_private(database) {
-                let aside = aside_path(database, extension);
-                let copied = PathFd::locate(database).and_then(|found| copy_aside(&found, 0, &aside));
-                copied.map_err(file_error("create", &aside))?;
-            }
+        // Files may belong together, so none changes if it is known that another cannot.
+        for plan in &outputs {
+            plan.exclude_others(&checkpoint.description, &self.guard)
+                .map_err(file_error("take back", plan.path()))?;
         }
-        for journal in &self.journals {
-            fs::rename(journal, &asides[journal.as_path()]).map_err(file_error("rename", journal))?;
+        for (copy, aside) in databases {
+            copy.persist_noclobber(&aside).map_err(io::Error::from).map_err(file_error("create", &aside))?;
         }
-        let cut = self.outputs.iter().try_for_each(|output| {
-            let path = output.saved.path.as_path();
-            let aside = (asides[path].as_path(), !is_private(path));
-            output.take_back(checkpoint, aside, guard).map_err(file_error("take back", path))
+        // Their databases may be unrecognisable after a failure.
+        let names = |journal| (aside_path(journal, extension), locks::database_of(journal));
+        let journals: Vec<_> = journals.iter().map(|journal| (journal, names(journal.as_path()))).collect();
+        for (journal, (aside, _)) in &journals {
+            fs::rename(journal, aside).map_err(file_error("rename", journal))?;
+        }
+        let cut = outputs.into_iter().try_for_each(|plan| {
+            let path = plan.path();
+            plan.carry_out(checkpoint, &self.guard).map_err(file_error("take back", path))
         });
         // A failure must not leave an unchanged database without its journal.
-        for journal in self.journals.iter().filter(|_| cut.is_err()) {
-            if locks::database_of(journal).is_some_and(|database| !aside_path(database, extension).exists()) {
-                fs::rename(&asides[journal.as_path()], journal).map_err(file_error("rename", journal))?;
+        for (journal, (aside, database)) in journals.iter().filter(|_| cut.is_err()) {
+            if database.is_some_and(|database| !aside_path(database, extension).exists()) {
+                fs::rename(aside, journal).map_err(file_error("rename", journal))?;
             }
         }
-        asides
-            .iter()
-            .filter(|(path, _)| is_private(path))
-            .for_each(|(_, aside)| drop(fs::remove_file(aside)));
         cut
+    }
+}
+
+impl Changes<'_> {
+    /// Iterates over the files that go back.
+    fn paths(&self) -> impl Iterator<Item = &Path> {
+        self.outputs
+            .iter()
+            .map(|output| output.saved.path.as_path())
+            .chain(self.journals.iter().map(PathBuf::as_path))
     }
 }
 

@@ -1,25 +1,26 @@
 //! Gives one output its saved content, and keeps its later content under another name.
 //!
-//! A truncation destroys what another program has just written, so it needs a complete [`Exclusion`]. Without one, the file is
-//! renamed, and a copy takes its place. A write that nothing has shown then lands in the renamed file.
+//! A truncation destroys what another program has just written, so it needs an [`Exclusion`] that all writers respect. Without
+//! one, the file is renamed, and a copy takes its place. A write that nothing has shown then lands in the renamed file.
 
-use std::fs::{self, File, Metadata, Permissions};
-use std::io::{self, Read, Seek, SeekFrom};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::Path;
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use machine::procfs;
-use machine::user_files::{self, PathFd};
-use rustix::fs::{Mode, OFlags, XattrFlags, fgetxattr, fsetxattr};
+use machine::accounts::user_name;
+use machine::user_files::PathFd;
+use rustix::fs::OFlags;
 use tempfile::TempPath;
 
-use super::exclusion::Exclusion;
+use super::draft::{self, PRIVATE_MODE};
+use super::exclusion::{Exclusion, Version};
 use super::{OpenGuard, RestoreError};
 use crate::content::{self, ContentIndex, Store};
-use crate::description::{AreaOwner, Description, Fingerprint, SavedFile, UnlinkedAttributes};
+use crate::description::{AreaOwner, Description, Fingerprint, SavedFile};
 use crate::file::CheckpointFile;
-use crate::ownership::{group_of, set_group_and_mode};
+use crate::restore::locks;
 
 /// An output that differs from the saved one.
 #[derive(Clone, Copy)]
@@ -31,42 +32,72 @@ pub(super) struct Output<'a> {
     pub(super) has_grown: bool,
 }
 
-impl Output<'_> {
-    /// Fails if another program uses the output, or it could be neither cut nor replaced.
-    pub(super) fn check(&self, tree: &Description, guard: &OpenGuard) -> io::Result<()> {
-        let Some(found) = self.locate(tree)? else { return Ok(()) };
-        if !Exclusion::take(&found, guard)?.is_complete && found.metadata().nlink() > 1 {
-            return Err(self.cannot_replace(&"it has other hard links"));
-        }
-        Ok(())
-    }
+/// An output whose copy has been made, and which is still unchanged.
+pub(super) struct Plan<'a> {
+    output: Output<'a>,
+    /// What was at its path before the copy.
+    seen: Option<Version>,
+    /// The name for its later content.
+    aside: PathBuf,
+    method: Method,
+}
 
-    /// Gives the output its saved content. The file `aside` has what that removes, at least if it `keeps_rest`.
-    pub(super) fn take_back(
-        &self,
+enum Method {
+    /// The copy has the later content, unless that need not be kept.
+    Cut { copy: Option<TempPath>, is_database: bool },
+    /// The copy has the saved content.
+    Replace(TempPath),
+}
+
+impl<'a> Output<'a> {
+    /// Makes the copy. Fails if another program uses the output. With `keeps_rest`, `aside` will have its later content.
+    pub(super) fn plan(
+        self,
         checkpoint: &CheckpointFile,
-        (aside, keeps_rest): (&Path, bool),
+        (aside, keeps_rest): (PathBuf, bool),
         guard: &OpenGuard,
-    ) -> io::Result<()> {
-        let (tree, path) = (&checkpoint.description, self.saved.path.as_path());
+    ) -> io::Result<Plan<'a>> {
+        let (tree, path) = (&checkpoint.description, self.path());
+        let seen = Version::at(path);
         let Some(found) = self.locate(tree)? else {
             let mode = tree.owners.get(&self.saved.path).map_or(PRIVATE_MODE, |owner| owner.mode & 0o777);
-            let fill = |file: &File| self.rewrite(checkpoint, file, &|| {});
-            return replace(path, self.stage(aside, mode, fill)?, aside);
+            let fill = |file: &File| self.rewrite(checkpoint, file, &|| {}).and_then(|()| self.finish(file));
+            return Ok(Plan {
+                output: self,
+                seen,
+                method: Method::Replace(draft::create(&aside, mode, fill)?),
+                aside,
+            });
         };
-        if Exclusion::take(&found, guard)?.is_complete {
-            return self.cut(checkpoint, &found, keeps_rest.then_some(aside), guard);
+        let is_complete = Exclusion::take(&found, guard)?.is_complete;
+        if !is_complete && found.metadata().nlink() > 1 {
+            return Err(self.cannot_replace("it has other hard links"));
         }
-        let staged = self.stage(aside, PRIVATE_MODE, |file| self.fill_copy(checkpoint, &found, file));
-        let staged = staged.map_err(|error| self.cannot_replace(&error))?;
-        // A program that has opened the file meanwhile would go on writing to the renamed one.
-        drop(Exclusion::take(&found, guard)?);
-        replace(path, staged, aside)
+        // SQLite always takes a lock, and refuses to write to a database that has another inode.
+        let is_database = locks::database_of(path).is_some();
+        let method = if is_complete || is_database {
+            let offset = if self.has_grown { self.fingerprint.size } else { 0 };
+            let copy = keeps_rest.then(|| draft::of_later_content(&found, offset, &aside)).transpose();
+            let explain = |error| {
+                io::Error::other(format!("cannot keep its later content in {}: {error}", aside.display()))
+            };
+            Method::Cut { copy: copy.map_err(explain)?, is_database }
+        } else {
+            let copy = draft::create(&aside, PRIVATE_MODE, |file| self.fill_copy(checkpoint, &found, file));
+            Method::Replace(copy.map_err(|error| {
+                self.cannot_replace(&format!("none can be made in its directory: {error}"))
+            })?)
+        };
+        Ok(Plan { output: self, seen, aside, method })
+    }
+
+    pub(super) fn path(&self) -> &'a Path {
+        self.saved.path.as_path()
     }
 
     /// Returns the file at the output's path, unless that is missing, or is a link to a file that must keep its content.
     fn locate(&self, tree: &Description) -> io::Result<Option<PathFd>> {
-        let path = self.saved.path.as_path();
+        let path = self.path();
         let is_only_output = |found: Metadata| {
             found.is_file() && (found.nlink() == 1 || tree.inodes.get(self.index) == Some(&found.ino()))
         };
@@ -74,61 +105,25 @@ impl Output<'_> {
         (self.has_grown || path.symlink_metadata().is_ok_and(is_only_output)).then(pin).transpose()
     }
 
-    fn cut(
-        &self,
-        checkpoint: &CheckpointFile,
-        found: &PathFd,
-        aside: Option<&Path>,
-        guard: &OpenGuard,
-    ) -> io::Result<()> {
-        let size = self.fingerprint.size;
-        if let Some(aside) = aside {
-            copy_aside(found, if self.has_grown { size } else { 0 }, aside).map_err(|error| {
-                io::Error::other(format!("cannot keep its later content in {}: {error}", aside.display()))
-            })?;
-        }
-        let exclusion = Exclusion::take(found, guard)
-            .and_then(Exclusion::require_complete)
-            .inspect_err(|_| drop(aside.map(fs::remove_file)))?;
-        if self.has_grown {
-            exclusion.file.set_len(size)?;
-        } else {
-            self.rewrite(checkpoint, &exclusion.file, &|| exclusion.renew())?;
-        }
-        self.finish(&exclusion.release())
-    }
-
-    /// Creates the file that is to replace the output. It is removed if it does not.
-    fn stage(
-        &self,
-        aside: &Path,
-        mode: u32,
-        fill: impl FnOnce(&File) -> io::Result<()>,
-    ) -> io::Result<TempPath> {
-        let path = aside.with_added_extension("new");
-        let file = create(&path, mode)?;
-        let staged = TempPath::try_from_path(path)?;
-        fill(&file).and_then(|()| self.finish(&file)).map(|()| staged)
-    }
-
     /// Gives `copy` the attributes of `found`, and the saved content.
-    fn fill_copy(&self, checkpoint: &CheckpointFile, found: &PathFd, mut copy: &File) -> io::Result<()> {
-        let (path, size) = (self.saved.path.as_path(), self.fingerprint.size);
-        let original = found.reopen(OFlags::RDONLY | OFlags::NONBLOCK)?;
-        UnlinkedAttributes::of(&original, path, found.metadata())?.apply(copy, false)?;
-        copy_nfs_acl(&original, copy)?;
-        let pinned = PathFd::open_trusted(&procfs::fd_path(copy))?;
-        if let Some(how) = checkpoint.description.ownership_change(path, &pinned, true) {
-            return Err(io::Error::other(format!("the copy {how}")));
+    fn fill_copy(&self, checkpoint: &CheckpointFile, found: &PathFd, copy: &File) -> io::Result<()> {
+        let (original, metadata) = (found.reopen(OFlags::RDONLY | OFlags::NONBLOCK)?, found.metadata());
+        let pinned = draft::copy_attributes(&original, self.path(), copy)?;
+        if checkpoint.description.ownership_change(self.path(), &pinned, true).is_some() {
+            let (owner, group, mode) = (user_name(metadata.uid()), metadata.gid(), metadata.mode() & 0o7777);
+            return Err(io::Error::other(format!(
+                "it needs the owner {owner}, the group {group} and the mode {mode:o}"
+            )));
         }
-        if !self.has_grown {
-            return self.rewrite(checkpoint, copy, &|| {});
+        if self.has_grown {
+            draft::copy_part(&original, 0..self.fingerprint.size, copy)?;
+        } else {
+            self.rewrite(checkpoint, copy, &|| {})?;
         }
-        let copied = io::copy(&mut original.take(size), &mut copy)?;
-        if copied == size { Ok(()) } else { Err(io::Error::other("another program has truncated it")) }
+        self.finish(copy)
     }
 
-    fn cannot_replace(&self, why: &dyn std::fmt::Display) -> io::Error {
+    fn cannot_replace(&self, why: &str) -> io::Error {
         let size = self.fingerprint.size;
         let by_hand =
             if self.has_grown { format!(" truncate it to {size} bytes yourself,") } else { String::new() };
@@ -174,61 +169,64 @@ impl Output<'_> {
     }
 }
 
-/// Renames what is at `path` to `aside`, and puts `staged` there. NFS cannot exchange names, and a plain rename would destroy
-/// a file that another program has just created.
-fn replace(path: &Path, staged: TempPath, aside: &Path) -> io::Result<()> {
-    match fs::rename(path, aside) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
+impl<'a> Plan<'a> {
+    pub(super) fn path(&self) -> &'a Path {
+        self.output.path()
     }
-    staged.persist_noclobber(path).map_err(|failure| {
+
+    /// Fails if another program has changed or opened the output since the plan was made. A missing output has no exclusion.
+    pub(super) fn exclude_others<'g>(
+        &self,
+        tree: &Description,
+        guard: &'g OpenGuard,
+    ) -> io::Result<Option<Exclusion<'g>>> {
+        let found = self.output.locate(tree)?;
+        let now =
+            found.as_ref().map_or_else(|| Version::at(self.path()), |found| Some(found.metadata().into()));
+        if now != self.seen {
+            return Err(io::Error::other("another program has just changed it"));
+        }
+        let exclusion = found.map(|found| Exclusion::take(&found, guard)).transpose()?;
+        let is_complete = exclusion.as_ref().is_some_and(|exclusion| exclusion.is_complete);
+        if matches!(self.method, Method::Cut { is_database: false, .. }) && !is_complete {
+            return Err(io::Error::other("another program has just opened it"));
+        }
+        Ok(exclusion)
+    }
+
+    /// Gives the output its saved content.
+    pub(super) fn carry_out(self, checkpoint: &CheckpointFile, guard: &OpenGuard) -> io::Result<()> {
+        let exclusion = self.exclude_others(&checkpoint.description, guard)?;
+        let Plan { output, seen, aside, method } = self;
+        match method {
+            Method::Cut { copy, .. } => {
+                let exclusion = exclusion.ok_or(io::ErrorKind::NotFound)?;
+                copy.map(|copy| copy.persist_noclobber(&aside)).transpose()?;
+                if output.has_grown {
+                    exclusion.file.set_len(output.fingerprint.size)?;
+                } else {
+                    output.rewrite(checkpoint, &exclusion.file, &|| exclusion.renew())?;
+                }
+                output.finish(&exclusion.release())
+            }
+            Method::Replace(copy) => {
+                // SMB cannot rename a file that is open.
+                drop(exclusion);
+                replace(output.path(), copy, seen.map(|_| aside.as_path()))
+            }
+        }
+    }
+}
+
+/// Renames what is at `path` to `aside`, if that is given, and puts `copy` there. NFS cannot exchange names, and a plain rename
+/// would destroy a file that another program has just created.
+fn replace(path: &Path, copy: TempPath, aside: Option<&Path>) -> io::Result<()> {
+    aside.iter().try_for_each(|aside| fs::rename(path, aside))?;
+    copy.persist_noclobber(path).map_err(|failure| {
         if failure.error.kind() == io::ErrorKind::AlreadyExists {
             return io::Error::other("another program has just created it anew");
         }
-        let _ = fs::rename(aside, path);
+        drop(aside.map(|aside| fs::rename(aside, path)));
         failure.error
     })
 }
-
-/// A new file inherits the ACL of its directory, which may admit other users.
-fn copy_nfs_acl(original: &File, copy: &File) -> io::Result<()> {
-    let read = |file| {
-        let mut acl = vec![0; NFS_ACL_BYTES_MAX];
-        let length = fgetxattr(file, NFS_ACL_ATTRIBUTE, &mut acl[..]).ok()?;
-        Some(acl[..length].to_vec())
-    };
-    match read(original) {
-        Some(acl) if read(copy).as_ref() != Some(&acl) => {
-            Ok(fsetxattr(copy, NFS_ACL_ATTRIBUTE, &acl, XattrFlags::empty())?)
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Copies a file from `offset` on. Those who can read it can read the copy, which may have their work.
-pub(super) fn copy_aside(found: &PathFd, offset: u64, aside: &Path) -> io::Result<()> {
-    let mut content = found.reopen(OFlags::RDONLY | OFlags::NONBLOCK)?;
-    content.seek(SeekFrom::Start(offset))?;
-    let mut copy = create(aside, PRIVATE_MODE)?;
-    let mode = found.metadata().mode() & 0o777;
-    io::copy(&mut content, &mut copy)
-        .and_then(|_| PathFd::open_trusted(&procfs::fd_path(&copy)))
-        .and_then(|pinned| set_group_and_mode(&pinned, group_of(found), mode))
-        .and_then(|()| copy.sync_all())
-        .inspect_err(|_| drop(fs::remove_file(aside)))
-}
-
-/// Fails if another program has just taken the name.
-fn create(path: &Path, mode: u32) -> io::Result<File> {
-    let file = user_files::open_output(
-        path,
-        OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL,
-        Mode::RUSR | Mode::WUSR,
-    )?;
-    file.set_permissions(Permissions::from_mode(mode)).map(|()| file)
-}
-
-const PRIVATE_MODE: u32 = 0o600;
-
-const NFS_ACL_ATTRIBUTE: &str = "system.nfs4_acl";
-const NFS_ACL_BYTES_MAX: usize = 64 << 10;
