@@ -164,5 +164,5 @@ impl Lock {
 
 pub(super) const DATABASE_SUFFIXES: [&str; 3] = ["-journal", "-wal", "-shm"];
 
-const SQLITE_MAGIC: &[u8] = b"SQLite format 3\0";
+pub(super) const SQLITE_MAGIC: &[u8] = b"SQLite format 3\0";
 const HDF5_MAGIC: &[u8] = b"\x89HDF\r\n\x1a\n";

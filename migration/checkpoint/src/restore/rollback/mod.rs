@@ -145,6 +145,11 @@ impl Rollback<'_> {
 
     fn doubts(&self, tree: &Description, changes: &Changes<'_>) -> Vec<String> {
         let outputs = changes.outputs.iter().filter_map(|output| self.doubt(output));
+        // These come first, because a long list is cut off.
+        let databases = changes.paths().filter_map(locks::database_of).unique().map(|path| {
+            let path = path.display();
+            format!("{path} is a database that others may have changed (first close all connections to it, on all machines)")
+        });
         let journals = changes.journals.iter().map(|path| format!("{} is newer than it", path.display()));
         let rewritten = |index: &usize| {
             format!("{} has been rotated or rewritten, and would stay so", tree.files[*index].path)
@@ -153,7 +158,7 @@ impl Rollback<'_> {
             format!("{} has been cut already or changed in place, and would stay so", tree.files[*index].path)
         };
         let unchanged = changes.logs.iter().map(rewritten).chain(changes.touched.iter().map(touched));
-        outputs.chain(journals).chain(unchanged).collect()
+        databases.chain(outputs).chain(journals).chain(unchanged).collect()
     }
 
     fn select<'a>(&self, index: usize, saved: &'a SavedFile, state: FileState) -> Option<Output<'a>> {
@@ -187,9 +192,6 @@ impl Rollback<'_> {
             }
             () if !is_own(&found) => "belongs to another user",
             () if (self.is_shared)(path.as_path()) => "may be shared with other tasks",
-            () if locks::database_of(path.as_path()).is_some() => {
-                "is a database that others may have changed"
-            }
             () => return None,
         };
         Some(format!("{path} {why}"))

@@ -71,9 +71,12 @@ impl<'a> Output<'a> {
         };
         let is_complete = Exclusion::take(&found, guard)?.is_complete;
         if !is_complete && found.metadata().nlink() > 1 {
-            return Err(self.cannot_replace("it has other hard links"));
+            let why =
+                "it has other hard links, whose writers cannot be seen here; remove those until the job runs";
+            return Err(io::Error::other(why));
         }
-        // SQLite always takes a lock, and refuses to write to a database that has another inode.
+        // SQLite refuses to write to a database that has another inode. It locks for each write, and the user has been asked to
+        // close the idle connections, whose caches would outlast the cut.
         let is_database = locks::database_of(path).is_some();
         let method = if is_complete || is_database {
             let offset = if self.has_grown { self.fingerprint.size } else { 0 };
@@ -84,9 +87,7 @@ impl<'a> Output<'a> {
             Method::Cut { copy: copy.map_err(explain)?, is_database }
         } else {
             let copy = draft::create(&aside, PRIVATE_MODE, |file| self.fill_copy(checkpoint, &found, file));
-            Method::Replace(copy.map_err(|error| {
-                self.cannot_replace(&format!("none can be made in its directory: {error}"))
-            })?)
+            Method::Replace(copy.map_err(|error| self.cannot_replace(&error))?)
         };
         Ok(Plan { output: self, seen, aside, method })
     }
@@ -123,18 +124,18 @@ impl<'a> Output<'a> {
         self.finish(copy)
     }
 
-    fn cannot_replace(&self, why: &str) -> io::Error {
+    fn cannot_replace(&self, error: &io::Error) -> io::Error {
         let size = self.fingerprint.size;
         let by_hand =
             if self.has_grown { format!(" truncate it to {size} bytes yourself,") } else { String::new() };
         io::Error::other(format!(
-            "its writers cannot all be seen here, so a copy must replace it, but {why}; put that right,{by_hand} or requeue the job"
+            "its writers cannot all be seen here, so a copy must replace it, but none can be made beside it: {error}; put that right,{by_hand} or requeue the job"
         ))
     }
 
+    /// Writes the saved content, except its holes.
     fn rewrite(&self, checkpoint: &CheckpointFile, file: &File, on_progress: &dyn Fn()) -> io::Result<()> {
-        // The copy omits the file's holes.
-        file.set_len(0).and_then(|()| file.set_len(self.fingerprint.size))?;
+        file.set_len(self.fingerprint.size)?;
         let (tree, own) = (&checkpoint.description, AreaOwner::File(self.index));
         let (index, store) = (ContentIndex::new(&tree.areas), Store::File(file.try_clone()?));
         let copy = |offset, block: &mut [u8]| {
@@ -205,6 +206,9 @@ impl<'a> Plan<'a> {
                 if output.has_grown {
                     exclusion.file.set_len(output.fingerprint.size)?;
                 } else {
+                    // A database stays recognisable, in case this is interrupted.
+                    let has_magic = locks::database_of(output.path()) == Some(output.path());
+                    exclusion.file.set_len(if has_magic { locks::SQLITE_MAGIC.len() as u64 } else { 0 })?;
                     output.rewrite(checkpoint, &exclusion.file, &|| exclusion.renew())?;
                 }
                 output.finish(&exclusion.release())
