@@ -24,10 +24,7 @@ impl Jobs {
         programs: &mut ProcessRegistry,
     ) -> Option<LogEntry> {
         let job = self.cluster_state().queue.job(task.job).cloned()?;
-        // A restored program has the PID of the lost one, which the registry may not have missed yet.
-        let is_known = programs.run_of(started.pid) == Some(started.run_mark());
-        let is_new = !is_known || programs.attempt_of(started.pid).is_none();
-        let label = job.task_label(task.index);
+        let (is_new, label) = (!programs.has_job_run(started), job.task_label(task.index));
         // An array has one event for its start, so that its tasks do not fill the log.
         let is_first = job.spec.array.as_ref().is_none_or(|array| array.first() == task.index);
         // A restarted agent finds the running tasks again, whose start is in the log already.

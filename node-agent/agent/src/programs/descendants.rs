@@ -118,6 +118,11 @@ impl ProcessRegistry {
         !self.frozen_runs.is_empty() && self.run_of(pid).is_some_and(is_frozen)
     }
 
+    /// Returns whether a program's run has been recorded. Its PID would not tell, because a restored program has that of the lost one.
+    pub(crate) fn has_job_run(&self, started: &StartedProcess) -> bool {
+        self.runs.get(started.run_mark()).is_some_and(|run| run.attempt.is_some())
+    }
+
     /// Records the run of a job's attempt. The program may have exited already.
     pub(crate) fn start_job_run(&mut self, started: &StartedProcess, uid: u32, attempt: Attempt) {
         let (mark, is_over) = (started.run_mark(), attempt.is_over);
