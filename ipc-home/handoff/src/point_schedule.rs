@@ -162,7 +162,9 @@ impl PointSchedule {
         let Some((last, cost)) = self.last_attempt else { return assumed_cost(bytes) };
         let growth = assumed_cost(bytes).div_duration_f64(assumed_cost(last.bytes));
         // The last point may have been the first, which sends all pages. An excess is repaid before the next one.
-        cost.mul_f64(growth).min(assumed_cost(bytes))
+        let of_known_memory = cost.mul_f64(growth.min(1.0)).min(assumed_cost(bytes.min(last.bytes)));
+        // New memory must be sent, as slowly as the last. A short task would end before it had repaid that.
+        of_known_memory + cost.mul_f64((growth - 1.0).max(0.0))
     }
 }
 
@@ -324,6 +326,20 @@ mod tests {
             FamilySize { bytes: 195 << 20, ..SMALL }
         ));
         assert_eq!(schedule.due_at(PointNeed::Uncovered), now + ms(100));
+    }
+
+    #[test]
+    fn a_family_that_grows_on_a_slow_guest_saves_up_for_its_next_point() {
+        let (began, mut schedule) = (start(), PointSchedule::new(start()));
+        schedule.on_attempt(began, SMALL, ms(104), true);
+        let admits = |bytes, time| {
+            schedule.clone().admit(began + ms(time), PointNeed::Uncovered, FamilySize { bytes, ..SMALL })
+        };
+        // The first point has taken four times the assumed 26 ms, and so would the 234 ms for the new memory.
+        assert_eq!(
+            [admits(8 << 20, 700), admits(125 << 20, 19_000), admits(125 << 20, 20_000)],
+            [true, false, true]
+        );
     }
 
     #[test]
