@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::adoption::SHORT_TASK_CPU_S_MAX;
 use super::fair_share::key_to_evict;
 use super::payback::first_migration_cpu_s;
 use super::profile::PROGRAMS_MAX;
@@ -27,11 +28,6 @@ pub struct AwayCost {
 impl AwayCost {
     fn is_loss(self) -> bool {
         self.home_s > COST_PER_WORK_MAX * self.work_s
-    }
-
-    /// Returns whether these figures are large enough to show that home would rather do the work itself.
-    fn is_proven_loss(self, evidence: Evidence) -> bool {
-        self.home_s >= evidence.0 && self.is_loss()
     }
 }
 
@@ -80,7 +76,7 @@ impl CostWatch {
                 AwayCost { home_s: earlier.home_s + period.home_s, work_s: earlier.work_s + period.work_s };
         }
         // A single period may have ended at a late report.
-        (earlier.is_loss() && self.losses.is_proven_loss(evidence)).then_some(self.losses)
+        (earlier.is_loss() && self.losses.home_s >= evidence.0).then_some(self.losses)
     }
 }
 
@@ -96,6 +92,8 @@ pub type ProgramOfUser = (u32, u64);
 struct ProgramCost {
     /// Sums over the recent families, of which older ones count less.
     recent: AwayCost,
+    /// Their number, weighted in the same way.
+    count: f64,
     /// The most CPU time that one of those had used when it ended or came home at a loss.
     longest_cpu_s: f64,
     /// Whether `recent` has been a loss ever since it was a proven one.
@@ -129,9 +127,10 @@ impl ProgramCosts {
         }
         entry.recent.home_s = OLDER_WEIGHT * entry.recent.home_s + cost.home_s;
         entry.recent.work_s = OLDER_WEIGHT * entry.recent.work_s + cost.work_s;
-        entry.longest_cpu_s = if entry.recent.is_loss() { entry.longest_cpu_s.max(cpu_s) } else { 0.0 };
-        entry.is_on_probation =
-            entry.is_on_probation && entry.recent.is_loss() || entry.recent.is_proven_loss(evidence);
+        entry.count = OLDER_WEIGHT * entry.count + 1.0;
+        let is_loss = entry.is_loss();
+        entry.longest_cpu_s = if is_loss { entry.longest_cpu_s.max(cpu_s) } else { 0.0 };
+        entry.is_on_probation = is_loss && (entry.is_on_probation || entry.recent.home_s >= evidence.0);
         self.0.insert(program, ProgramCost { recorded_at: now, ..entry });
     }
 
@@ -155,6 +154,12 @@ impl Probation {
 }
 
 impl ProgramCost {
+    fn is_loss(&self) -> bool {
+        let AwayCost { home_s, work_s } = self.recent;
+        let are_short = work_s <= SHORT_TASK_CPU_S_MAX * self.count;
+        self.recent.is_loss() || are_short && home_s > SHORT_FAMILY_COST_PER_WORK_MAX * work_s
+    }
+
     fn is_current(&self, now: Duration) -> bool {
         now.saturating_sub(self.recorded_at) < MEMORY_TIME
     }
@@ -163,6 +168,10 @@ impl ProgramCost {
 /// Home's CPU time for each CPU-second of work above which a family does not pay. It is below 1, because traps make the
 /// same work take longer at a guest.
 const COST_PER_WORK_MAX: f64 = 0.8;
+
+/// The same for short families. Their figures omit the agent's work for each and the last moments of its warden, and they
+/// spend much of their time at a guest on filling caches.
+const SHORT_FAMILY_COST_PER_WORK_MAX: f64 = 0.4;
 
 /// A family's [`Evidence`], as a multiple of the cost of its migration.
 const EVIDENCE_IN_MIGRATIONS: f64 = 8.0;
@@ -247,6 +256,21 @@ mod tests {
         assert_eq!([costs.probation(&(1000, 2), now), costs.probation(&PROGRAM, MEMORY_TIME)], [None, None]);
         costs.record(PROGRAM, AwayCost { home_s: 0.2, work_s: 5.0 }, 7.5, Evidence::FULL, now);
         assert_eq!(costs.probation(&PROGRAM, now), None);
+    }
+
+    #[test]
+    fn short_families_must_pay_better_than_long_ones() {
+        let is_on_probation = |home_s, work_s| {
+            let (mut costs, now) = (ProgramCosts::default(), Duration::ZERO);
+            (0..40).for_each(|_| {
+                costs.record(PROGRAM, AwayCost { home_s, work_s }, work_s, Evidence::FULL, now)
+            });
+            costs.probation(&PROGRAM, now).is_some()
+        };
+        assert_eq!(
+            [is_on_probation(0.15, 0.3), is_on_probation(0.1, 0.3), is_on_probation(1.5, 3.0)],
+            [true, false, false]
+        );
     }
 
     #[test]
