@@ -54,6 +54,12 @@ pub fn repays_migration_cost(candidate: &CandidateUsage, earlier_s: &[f64], tuna
     remaining_s >= WORK_TO_COST_RATIO_MIN * (migration_s + calls_s)
 }
 
+/// Returns whether a family at a guest has done so much work that another migration wastes little, even if it ends at once. The
+/// guest knows no earlier runs, and gets idle neighbours just when the equal tasks of a farm are about to end.
+pub(super) fn has_earned_another_migration(age_s: f64, mem_mib: f64, tunables: &Tunables) -> bool {
+    age_s >= WORK_PER_FURTHER_MIGRATION_MIN * first_migration_cpu_s(mem_mib, tunables)
+}
+
 /// Returns the CPU-seconds of a migration to a guest that lacks the program's libraries.
 pub(super) fn first_migration_cpu_s(mem_mib: f64, tunables: &Tunables) -> f64 {
     migration_cpu_s(mem_mib, LIBRARY_SEND_CPU_S_PER_MIB, tunables)
@@ -100,6 +106,9 @@ const ASSUMED_LIBRARY_MIB: f64 = 32.0;
 
 /// Minimum ratio of the remaining work to the cost of a migration, or of the first adoptions.
 pub(super) const WORK_TO_COST_RATIO_MIN: f64 = 3.0;
+
+/// Minimum ratio of the work so far to the cost of a migration from a guest.
+const WORK_PER_FURTHER_MIGRATION_MIN: f64 = 20.0;
 
 #[cfg(test)]
 mod tests {

@@ -137,7 +137,17 @@ fn departure(resident: &Resident, node: &Surroundings, tunables: &Tunables) -> R
     if cause == Cause::Start && resident.demand < COMPUTING_DEMAND_MIN {
         return Err(StayReason::Idle);
     }
-    leave(cause).ok_or_else(|| cause_of_low_gain(resident, node).unwrap_or(StayReason::NoGain))
+    let verdict =
+        leave(cause).ok_or_else(|| cause_of_low_gain(resident, node).unwrap_or(StayReason::NoGain))?;
+    let is_worth_it = resident.at_home.is_some() || is_worth_another_migration(resident, node, tunables);
+    is_worth_it.then_some(verdict).ok_or(StayReason::TooShort)
+}
+
+/// A family that mostly waits for its home or its peers gets little CPU time until it is near them.
+fn is_worth_another_migration(resident: &Resident, node: &Surroundings, tunables: &Tunables) -> bool {
+    payback::has_earned_another_migration(resident.age_s, resident.mem_mib, tunables)
+        || !resident.peers.is_empty()
+        || resident.affinity().is_forwarding_bound(node.load.node, &node.distance)
 }
 
 fn check_behaviour(

@@ -63,6 +63,22 @@ fn away(restraints: &[Restraint], change: impl FnOnce(&mut AwayFamily)) -> &'sta
 }
 
 #[test]
+fn a_young_family_leaves_its_guest_only_to_save_calls() {
+    let reason = |age_s, calls_per_cpu_s| {
+        let resident = Resident {
+            home: OTHER,
+            demand: 1.0,
+            age_s,
+            mem_mib: 100.0,
+            calls_per_cpu_s,
+            ..Resident::default()
+        };
+        decide(Facts::Here(&resident, &surroundings()), &[], &Tunables::default()).stay_reason()
+    };
+    assert_eq!([reason(2.0, 0.0), reason(6.0, 0.0), reason(2.0, 20_000.0)], [Some(TooShort), None, None]);
+}
+
+#[test]
 fn a_worker_leaves_unless_it_has_a_reason_to_stay() {
     assert_eq!(at_home(&[], |_, _, _| {}), Verdict::Leave(Cause::Benefit, Some(OTHER)));
     let probation = super::Probation { cost: COST, wait_cpu_s: 1.0 };
