@@ -225,7 +225,7 @@ impl Resumption<'_> {
         }
     }
 
-    /// Waits for a reason to give up what `began` then.
+    /// Waits for a reason to give up. The time limit counts from `began`.
     async fn interruption(&self, signals: &mut ParentSignals, began: Instant) -> ResumeError {
         let limit = transfer_timeout(self.launch);
         while signals.shutdown_end().await.is_none() {

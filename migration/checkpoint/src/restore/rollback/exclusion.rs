@@ -35,7 +35,7 @@ impl From<&Metadata> for Version {
 
 /// An output that no other program is known to use.
 pub(super) struct Exclusion<'a> {
-    /// Open for writing, and locked.
+    /// The output, which is open for writing and locked.
     pub(super) file: File,
     /// Whether no other program can write to it. That cannot be known on a file server.
     pub(super) is_complete: bool,

@@ -35,7 +35,7 @@ pub(super) struct Output<'a> {
 /// An output whose copy has been made, and which is still unchanged.
 pub(super) struct Plan<'a> {
     output: Output<'a>,
-    /// What was at its path before the copy.
+    /// The version of the file at its path before the copy, if there was a file.
     seen: Option<Version>,
     /// The name for its later content.
     aside: PathBuf,
